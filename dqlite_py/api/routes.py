@@ -8,17 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from enum import Enum
-from typing import Any
+from typing import Any, Final, Protocol
 
 from google.protobuf.descriptor_pool import Default
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from dqlite_py.auth.state import Caller
 from dqlite_py.http.grpc.service import AtOnce, Call, Kind, Method, Send, each
 from dqlite_py.records import dataclass
 
 __all__ = [
+    "STALLED_S",
     "Access",
+    "AsCaller",
     "AtOnce",
     "Call",
     "Kind",
@@ -29,6 +32,15 @@ __all__ = [
     "route",
     "table",
 ]
+
+STALLED_S: Final = 60.0  # how long a client may leave a message of a stream unread
+
+
+class AsCaller(Protocol):
+    """See ``gate.Gate.as_caller``."""
+
+    async def __call__(self, call: Call, work: Callable[[Caller | None], Awaitable[Any]], /) -> Any:
+        """Run ``work`` as the authenticated caller; retry if users or roles changed meanwhile."""
 
 
 class Access(Enum):

@@ -5,29 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-import msgpack
-
-from dqlite_py.api.routes import Access, Call, Route, Send, route, table
-from dqlite_py.api.status import status_of
+from dqlite_py.api.feed import FeedCall
+from dqlite_py.api.routes import STALLED_S, Access, AsCaller, Call, Route, Send, route, table
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import NotRead
-from dqlite_py.http.grpc.service import Refused
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql.feed import SILENT_S, NotKept
 from dqlite_py.sql.service import SqlService
 
 PIECE_BYTES: Final = 64 << 10
-STALLED_S: Final = 60.0  # how long a client may leave a piece unread
 _SQL: Final = "/dqlite.v1.SQL/"
-
-
-class AsCaller(Protocol):
-    """See ``gate.Gate.as_caller``."""
-
-    async def __call__(self, call: Call, work: Callable[[Caller | None], Awaitable[Any]], /) -> Any:
-        """Run ``work`` with who calls, again if users have changed meanwhile."""
 
 
 class _SqlCalls:
@@ -67,7 +55,9 @@ class _SqlCalls:
         try:
             async for request in requests:
                 ask = conversation.go_on if conversation.open else conversation.begin
-                await send(await self._as_caller(call, partial(ask, request)))
+                response = await self._as_caller(call, partial(ask, request))
+                response.sequence = request.sequence
+                await send(response)
                 if not conversation.open:
                     return
         finally:
@@ -89,33 +79,6 @@ class _SqlCalls:
             raise NotRead from None
         finally:
             copy.close()
-
-    async def changes(self, request: pb.ChangesRequest, send: Send, call: Call) -> None:
-        """Send what changes until the client has gone. Raises NotRead after a minute."""
-        follower = self._service.feeds.follow(request.database, request.tables, request.since)
-        now_s = asyncio.get_running_loop().time
-        told_s = -SILENT_S  # the first response comes at once
-        try:
-            while True:
-                events = await self._as_caller(call, follower.read)
-                left_s = told_s + SILENT_S - now_s()
-                if not events and left_s > 0:
-                    await follower.news(left_s)
-                    continue
-                for event in events or [follower.here()]:
-                    packed = msgpack.packb(event.changes) if event.changes else b""
-                    async with asyncio.timeout(STALLED_S):
-                        await send(
-                            pb.ChangesResponse(
-                                position=event.position, packed_changes=packed, more=event.more
-                            )
-                        )
-                told_s = now_s()
-        except TimeoutError:
-            raise NotRead from None
-        except NotKept as error:
-            code, text = status_of(error)
-            raise Refused(code, f"{text}, then follow from {error.position}") from None
 
     async def create(
         self, request: pb.CreateDatabaseRequest, _call: Call
@@ -154,7 +117,7 @@ def routes(service: SqlService, as_caller: AsCaller) -> list[Route]:
         route(_SQL + "Read", calls.read, Access.JUDGED, at_once=service.read_encoded),
         route(_SQL + "Transact", calls.transact, Access.ANYBODY),
         route(_SQL + "Backup", calls.backup, Access.ANYBODY),
-        route(_SQL + "Changes", calls.changes, Access.ANYBODY),
+        route(_SQL + "Changes", FeedCall(service.feeds, as_caller).changes, Access.ANYBODY),
         route(_SQL + "CreateDatabase", calls.create, Access.ROOT_UNJUDGED),
         route(_SQL + "SetQuota", calls.set_quota, Access.ROOT_UNJUDGED),
         route(_SQL + "DropDatabase", calls.drop, Access.ROOT_UNJUDGED),

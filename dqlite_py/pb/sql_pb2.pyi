@@ -689,6 +689,9 @@ class TransactRequest(_message.Message):
     ROLLBACK_FIELD_NUMBER: _builtins.int
     WRITE_BLOB_FIELD_NUMBER: _builtins.int
     CONNECTION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    sequence: _builtins.int
+    """Chosen by the client, and returned in the response to this request."""
     @_builtins.property
     def begin(self) -> Global___TransactRequest.Begin: ...
     @_builtins.property
@@ -712,10 +715,11 @@ class TransactRequest(_message.Message):
         rollback: Global___TransactRequest.Rollback | None = ...,
         write_blob: Global___TransactRequest.WriteBlob | None = ...,
         connection: Global___Connection | None = ...,
+        sequence: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "request", b"request", "rollback", b"rollback", "write_blob", b"write_blob"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "request", b"request", "rollback", b"rollback", "write_blob", b"write_blob"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "request", b"request", "rollback", b"rollback", "sequence", b"sequence", "write_blob", b"write_blob"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["begin", "execute", "commit", "rollback", "write_blob"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
@@ -734,12 +738,15 @@ class TransactResponse(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     OPEN_FIELD_NUMBER: _builtins.int
     READS_HOLD_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """After `begin` and `commit`: of the database."""
     open: _builtins.bool
     """Whether the transaction still goes on; some errors of SQLite end it."""
     reads_hold: _builtins.bool
     """After `begin` with reads: none of their tables has been written since, whatever the version says."""
+    sequence: _builtins.int
+    """The `sequence` of the request. Older servers leave it 0."""
     @_builtins.property
     def result(self) -> Global___Result: ...
     @_builtins.property
@@ -752,10 +759,11 @@ class TransactResponse(_message.Message):
         version: _builtins.int = ...,
         open: _builtins.bool = ...,
         reads_hold: _builtins.bool = ...,
+        sequence: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "sequence", b"sequence", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
