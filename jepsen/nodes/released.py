@@ -1,7 +1,7 @@
-"""The released server, from its commit, to run beside that of the checkout.
+"""Released versions, extracted from their commits, to run beside the checkout.
 
-Its source lies in a cache outside of the repository: ``DQLITE_PY_TEST_CACHE`` or
-``~/.cache/dqlite-py-tests``. It runs with this interpreter and its packages.
+Their sources are cached outside of the repository, in ``DQLITE_PY_TEST_CACHE`` or
+``~/.cache/dqlite-py-tests``. They run with this interpreter and its packages.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-COMMIT = "26bb559"
+FIRST = "26bb559"  # data format 1
+SECOND = "6c5c114c"  # data format 2: page checksums, deltas, snapshot files, archived changes
+COMMITS = (FIRST, SECOND)
 REPOSITORY = Path(__file__).resolve().parents[2]
 VARIABLES = ("PYTHONPATH", "PYTHONSAFEPATH")
 
@@ -25,20 +27,20 @@ class NotInClone(Exception):
     """The released commit can not be had, as in a shallow clone; the text says so."""
 
 
-def source() -> Path:
-    """Return the folder that holds the released ``dqlite_py``; raises NotInClone."""
+def source(commit: str = FIRST) -> Path:
+    """Return the folder that holds the ``dqlite_py`` of a release; raises NotInClone."""
     named = os.environ.get("DQLITE_PY_TEST_CACHE")
     cache = Path(named) if named else Path.home() / ".cache" / "dqlite-py-tests"
-    place = cache / f"released-{COMMIT}"
+    place = cache / f"released-{commit}"
     if place.exists():
         return place
     archive = subprocess.run(
-        ["git", "-C", str(REPOSITORY), "archive", COMMIT, "dqlite_py"],
+        ["git", "-C", str(REPOSITORY), "archive", commit, "dqlite_py"],
         capture_output=True,
         check=False,
     )
     if archive.returncode != 0:
-        raise NotInClone(f"the released commit {COMMIT} is not in this clone (a shallow one?)")
+        raise NotInClone(f"the released commit {commit} is not in this clone (a shallow one?)")
     cache.mkdir(parents=True, exist_ok=True)
     scratch = Path(tempfile.mkdtemp(prefix="released-", dir=cache))
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
@@ -51,6 +53,6 @@ def source() -> Path:
     return place
 
 
-def environment() -> Mapping[str, str]:
-    """Return the variables under which ``python -m dqlite_py`` is the released one."""
-    return dict(zip(VARIABLES, (str(source()), "1"), strict=True))
+def environment(commit: str = FIRST) -> Mapping[str, str]:
+    """Return the variables under which ``python -m dqlite_py`` runs a release."""
+    return dict(zip(VARIABLES, (str(source(commit)), "1"), strict=True))

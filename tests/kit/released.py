@@ -5,6 +5,8 @@ The released server's source comes from its commit, see ``jepsen.nodes.released`
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from jepsen.nodes import released
@@ -12,12 +14,17 @@ from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import TOKEN, Dqlite, EarlierDqlite, Product
 
 
-def released_server() -> Product:
-    """Return the released server; skip the test, saying why, where its commit can not be had."""
+def released_source(commit: str) -> Path:
+    """Return the folder with a release's package; skip the test if the clone lacks the commit."""
     try:
-        return EarlierDqlite(released.source())
+        return released.source(commit)
     except released.NotInClone as reason:
         pytest.skip(str(reason))
+
+
+def released_server(commit: str = released.FIRST) -> Product:
+    """Return the server of a release, one of ``released.COMMITS``."""
+    return EarlierDqlite(released_source(commit))
 
 
 def runs_as(cluster: Cluster, member: ServerProcess, product: Product) -> None:
