@@ -55,7 +55,7 @@ from dqlite_py.client import (
     databases,
     statements,
 )
-from dqlite_py.client.databases import dumped, written
+from dqlite_py.client import dump as dumps
 from dqlite_py.client.exceptions import is_of_no_database
 from dqlite_py.client.servers import Servers
 from dqlite_py.client.session import open_session
@@ -314,15 +314,18 @@ def back_up(shell: Shell, path: str) -> None:
 def dump(shell: Shell, *tables: str) -> None:
     """Print the database, or some tables with their indexes and triggers, as SQL that makes them.
 
-    All is of one moment. One table is without a copy of the others, which may be large or damaged.
+    The dump shows one state, with the changes of an open transaction. A single table is read
+    without copying the others, which may be large or damaged.
     """
-    if len(tables) == 1 and shell.database != KEYSPACE:  # whose own tables only a copy shows
-        shell.print_lines(written(shell.connection, tables, whole=True))
+    is_one_table = len(tables) == 1 and "%" not in tables[0]
+    # Only a copy shows the real tables of etcd's keyspace.
+    if (is_one_table or shell.connection.in_transaction) and shell.database != KEYSPACE:
+        shell.print_lines(dumps.statements(dumps.through(shell.connection), tables, whole=True))
         return
     with scratch.folder(size_bytes=_size_bytes(shell)) as directory:
         path = os.path.join(directory, "copy.sqlite")
         back_up(shell, path)
-        shell.print_lines(dumped(path, tables, whole=True))
+        shell.print_lines(dumps.dumped(path, tables, whole=True))
 
 
 def restore(shell: Shell, path: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import tempfile
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from os import PathLike, fspath
 from sqlite3 import PARSE_COLNAMES
 from threading import RLock
@@ -184,21 +184,20 @@ class Connection:
         return Feed(feed, self._run)
 
     def iterdump(self, *, filter: str | None = None) -> Iterator[str]:  # noqa: A002 - sqlite3's
-        """Yield statements that make the database anew, as it was committed at one moment.
+        """Yield the statements that recreate the database, as this connection sees it.
 
-        ``filter`` is a pattern of LIKE for the names of tables, indexes, triggers and views.
+        Inside a transaction that includes its uncommitted changes. Otherwise the dump shows one
+        committed state. ``filter`` is a LIKE pattern for tables, indexes, triggers and views.
         """
-        with self._copied() as path:
-            steps = databases.dumped(path, databases.named_like(path, filter) if filter else ())
-            first = next(steps, "")
-            if first.startswith("PRAGMA"):  # which has no effect within a transaction
-                yield first
-                first = ""
-            yield "BEGIN TRANSACTION;"
-            if first:
-                yield first
-            yield from steps
-            yield "COMMIT;"
+        from dqlite_py.client import dump  # few programs need it, and it loads apsw
+
+        with ExitStack() as stack:
+            if self.in_transaction:
+                query = dump.through(self)
+            else:
+                query = stack.enter_context(dump.reading(stack.enter_context(self._copied())))
+            names = (dump.matching(query, filter) or [""]) if filter else ()
+            yield from dump.in_transaction(dump.statements(query, names))
 
     def backup(self, target: sqlite3.Connection | Connection, **how: Any) -> None:
         """Copy the database, as it was committed at one moment, into one of sqlite3 or of ours.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any, Final
 
 import apsw
@@ -126,7 +127,8 @@ def without_ours(sql: str) -> str:
         return sql
     tokens = [(one.start(), one.group().strip('"`[]').lower()) for one in lexer.tokens(sql)]
     words = [word for _, word in tokens]
-    asked = {word for word in words if word in _SCHEMAS}
+    called = {word for word, following in pairwise(words) if following == "("}
+    asked = {word for word in words if word in _SCHEMAS} - called  # a CTE takes no arguments
     rowids = _ROWIDS.intersection(words)
     shown = ", ".join((*sorted(rowids), "*"))
     if not asked or words[0] not in {"select", "with"} or (rowids and "*" in words):

@@ -1,0 +1,424 @@
+"""SQL dumps: the statements that recreate a database, for ``.dump`` and ``iterdump()``.
+
+A dump preserves rowids, because full-text indexes and applications refer to them. A virtual table
+is refilled with INSERT statements, which servers accept. If that would not reproduce the table
+(a contentless full-text index, for example), the dump writes its shadow tables as ``sqlite3``
+does, and only SQLite itself can load that dump.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from itertools import chain, pairwise, zip_longest
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import quote
+
+import apsw
+
+from dqlite_py import lexer
+from dqlite_py.client.exceptions import DatabaseError, DataError
+from dqlite_py.client.pragmas import TOO_LARGE
+from dqlite_py.client.statements import quoted, tokens
+
+if TYPE_CHECKING:
+    from dqlite_py.client.connection import Connection
+
+Row = tuple[Any, ...]
+Query = Callable[[str, Row], Iterable[Row]]
+"""Runs a statement with parameters on the database to dump, and returns its unconverted rows."""
+
+KEYS_OFF: Final = "PRAGMA foreign_keys=OFF;"  # a table may precede the table that it refers to
+BEGIN: Final = "BEGIN TRANSACTION;"
+COMMIT: Final = "COMMIT;"
+
+# One INSERT holds many rows, because each statement may be loaded as a transaction of its own.
+_STATEMENT_BYTES: Final = 64 << 10
+_PAGE_ROWS: Final = 1024
+_COLUMNS_MAX: Final = 2000  # SQLite's limit, which also applies to a SELECT and to VALUES
+_ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
+_VOCABULARIES: Final = {"fts5": "fts5vocab({}, instance)", "fts4": "fts4aux({})"}
+_CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
+
+_OBJECTS: Final = """
+    SELECT type, name, tbl_name, sql, type = 'table' AND rootpage = 0 FROM sqlite_schema
+    WHERE sql NOT NULL AND name NOT LIKE 'sqlite~_%' ESCAPE '~'
+    AND tbl_name NOT LIKE '~_dqlite~_%' ESCAPE '~' ORDER BY type <> 'table', rowid
+"""
+_HAS_FOREIGN_KEYS: Final = """
+    SELECT 1 FROM sqlite_schema AS s, pragma_foreign_key_list(s.name) WHERE s.type = 'table' LIMIT 1
+"""
+# Text and blobs travel as bytes behind a type letter: quote() cuts text at a NUL, and text need not
+# be valid UTF-8. Older versions of quote() write infinity as a name.
+_VALUE: Final = """CASE typeof({0}) WHEN 'text' THEN CAST('t' || {0} AS BLOB)
+    WHEN 'blob' THEN CAST('b' || {0} AS BLOB) WHEN 'real' THEN
+    CASE {0} + 0 WHEN 9e999 THEN '9e999' WHEN -9e999 THEN '-9e999' ELSE quote({0}) END
+    ELSE quote({0}) END"""
+
+
+class _Object(NamedTuple):
+    """A row of the schema."""
+
+    kind: str
+    name: str
+    table: str
+    sql: str
+    is_virtual: bool
+
+
+class _Layout(NamedTuple):
+    """The columns of a table that a dump reads and writes; all names are quoted."""
+
+    table: str
+    columns: list[str]
+    rowid: str = ""  # the name under which the rowid can be read, if there is one
+    has_hidden_rowid: bool = False  # no column holds the rowid
+    is_virtual: bool = False
+
+
+def dumped(path: str, names: Sequence[str] = (), *, whole: bool = False) -> Iterator[str]:
+    """Yield the dump of the file at ``path``, which must not change meanwhile.
+
+    See ``statements`` for the other arguments. Raises DatabaseError if SQLite cannot read the file.
+    """
+    with reading(path) as query:
+        yield from statements(query, names, whole=whole)
+
+
+@contextmanager
+def reading(path: str) -> Iterator[Query]:
+    """Open a file with the servers' SQLite, whose schemas Python's ``sqlite3`` may not parse."""
+    flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
+    try:
+        with closing(apsw.Connection(f"file:{quote(path)}?immutable=1", flags)) as connection:
+            connection.collation_needed(_add_collation)
+            yield connection.execute
+    except apsw.Error as error:
+        raise DatabaseError(f"cannot dump the database: {error}") from error
+
+
+def _add_collation(connection: apsw.Connection, name: str) -> None:
+    """Let SQLite scan a table with an unknown collation. A scan compares no values."""
+    connection.create_collation(name, lambda left, right: (left > right) - (left < right))
+
+
+def through(connection: Connection) -> Query:
+    """Return a query function that sees what ``connection`` sees, including uncommitted rows."""
+
+    def query(sql: str, parameters: Row) -> Iterator[Row]:
+        with closing(connection.run(connection.session.execute(sql, parameters))) as rows:
+            while page := connection.run(rows.take(_PAGE_ROWS)):
+                yield from page
+
+    return query
+
+
+def in_transaction(dump: Iterable[str]) -> Iterator[str]:
+    """Yield a dump enclosed in one transaction, unless it has one already."""
+    lines = iter(dump)
+    first = next(lines, "")
+    if first == KEYS_OFF:  # it has no effect inside a transaction
+        yield first
+        first = next(lines, "")
+    if first == BEGIN:
+        yield from chain([first], lines)
+    else:
+        yield from chain([BEGIN], [first] if first else [], lines, [COMMIT])
+
+
+def statements(query: Query, names: Sequence[str] = (), *, whole: bool = False) -> Iterator[str]:
+    """Yield the statements that recreate a database, each with its semicolon.
+
+    ``names`` restricts the dump to some objects; each is a name or else a LIKE pattern. With
+    ``whole``, tables come with their indexes and triggers.
+    """
+    schema = [_Object._make(row) for row in query(_OBJECTS, ())]
+    chosen = _chosen(query, schema, names, whole=whole) if names else schema
+    virtual = {entry.name: _VirtualTable(query, entry) for entry in chosen if entry.is_virtual}
+    shadows = {name for table in virtual.values() for name in table.shadows}
+    needs_sqlite = not all(table.can_be_refilled for table in virtual.values())
+    if needs_sqlite or any(query(_HAS_FOREIGN_KEYS, ())):
+        yield KEYS_OFF
+    if needs_sqlite:
+        yield BEGIN  # after these two lines, the sqlite3 shell allows writes to the schema
+    tables = [entry for entry in chosen if entry.kind == "table" and entry.name not in shadows]
+    for entry in tables:
+        yield from virtual[entry.name].dump(schema) if entry.is_virtual else _table(query, entry)
+    yield from _sequences(query, tables, of_all=not names)
+    if not names:
+        yield from _header_fields(query)
+    yield from (_terminated(entry.sql) for entry in chosen if entry.kind != "table")
+    if not names:
+        yield from _statistics(query)
+    if needs_sqlite:
+        yield COMMIT
+
+
+def matching(query: Query, pattern: str) -> list[str]:
+    """Return the names in the schema that match a LIKE pattern."""
+    return [row[0] for row in query("SELECT name FROM sqlite_schema WHERE name LIKE ?", (pattern,))]
+
+
+def _chosen(
+    query: Query, schema: list[_Object], names: Sequence[str], *, whole: bool
+) -> list[_Object]:
+    existing = {entry.name.lower() for entry in schema}
+    wanted: set[str] = set()
+    for name in names:
+        wanted.update(map(str.lower, [name] if name.lower() in existing else matching(query, name)))
+    return [entry for entry in schema if (entry.table if whole else entry.name).lower() in wanted]
+
+
+def _terminated(sql: str) -> str:
+    """Append a semicolon. SQLite stores a comment at the end of a view or an index."""
+    *_, last = (token.group() for token in lexer.TOKEN.finditer(sql))
+    if last.startswith("--"):
+        return f"{sql}\n;"
+    is_open_comment = last.startswith("/*") and not last[2:].endswith("*/")
+    return f"{sql} */;" if is_open_comment else f"{sql};"
+
+
+def _sequences(query: Query, tables: list[_Object], *, of_all: bool) -> Iterator[str]:
+    """Yield the AUTOINCREMENT counters. sqlite_sequence exists only once a table needs it."""
+    names = [entry.name for entry in tables if "AUTOINCREMENT" in map(str.upper, tokens(entry.sql))]
+    if not names:
+        return
+    where = "" if of_all else f" WHERE name IN ({','.join(map(_text, names))})"
+    yield f"DELETE FROM sqlite_sequence{where};"  # noqa: S608
+    yield from _filtered(query, "sqlite_sequence", ("name", "seq"), where)
+
+
+def _statistics(query: Query) -> Iterator[str]:
+    """Yield what ANALYZE has stored, except sqlite_stat4, which most builds of SQLite lack."""
+    if matching(query, "sqlite_stat1"):
+        yield "ANALYZE sqlite_schema;"  # creates the table
+        where = " WHERE tbl NOT GLOB '_dqlite_*'"
+        yield from _filtered(query, "sqlite_stat1", ("tbl", "idx", "stat"), where)
+
+
+def _header_fields(query: Query) -> Iterator[str]:
+    for pragma in ("application_id", "user_version"):
+        ((value,),) = query(f"PRAGMA {pragma}", ())
+        if value:
+            yield f"PRAGMA {pragma}={value};"
+
+
+def _filtered(query: Query, table: str, columns: Sequence[str], where: str) -> Iterator[str]:
+    """Yield INSERT statements for some rows of one of SQLite's own tables."""
+    values = ",".join(map(_VALUE.format, columns))
+    rows = query(f"SELECT {values} FROM {table}{where}", ())  # noqa: S608
+    yield from _batches(quoted(table), list(map(quoted, columns)), rows)
+
+
+# --- ordinary tables ------------------------------------------------------------------------------
+def _table(query: Query, entry: _Object) -> Iterator[str]:
+    yield _terminated(entry.sql)
+    yield from _inserts(query, _layout(query, entry.name))
+
+
+def _layout(query: Query, name: str, *, is_virtual: bool = False) -> _Layout:
+    info = list(query("SELECT name, hidden, pk FROM pragma_table_xinfo(?)", (name,)))
+    columns = [quoted(column) for column, hidden, _ in info if not hidden]
+    free = [word for word in _ROWID_NAMES if all(word != row[0].lower() for row in info)]
+    without_rowid = any(row[4] for row in query(f"PRAGMA table_list({quoted(name)})", ()))
+    if without_rowid or not free or len(columns) == _COLUMNS_MAX:
+        return _Layout(quoted(name), columns, is_virtual=is_virtual)
+    key_index = any(query("SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'", (name,)))
+    is_hidden = key_index or not any(in_key for _, _, in_key in info)
+    return _Layout(quoted(name), columns, free[0], is_hidden, is_virtual)
+
+
+def _inserts(query: Query, layout: _Layout) -> Iterator[str]:
+    """Yield a table's rows. Rowids appear from the first that SQLite would not choose itself."""
+    rows = _scan(query, layout)
+    if not layout.has_hidden_rowid:
+        yield from _batches(
+            layout.table, layout.columns, (row[bool(layout.rowid) :] for row in rows)
+        )
+        return
+    after_gap: list[Row] = []
+
+    def consecutive() -> Iterator[Row]:
+        for expected, row in enumerate(rows, 1):
+            if row[0] != expected:
+                after_gap.append(row)
+                return
+            yield row[1:]
+
+    if not layout.is_virtual:
+        yield from _batches(layout.table, layout.columns, consecutive())
+    yield from _batches(layout.table, [layout.rowid, *layout.columns], chain(after_gap, rows))
+
+
+def _scan(query: Query, layout: _Layout) -> Iterator[Row]:
+    """Yield all rows, each behind its rowid if that can be read.
+
+    Inside a transaction, a server limits the size of a result. The scan then goes page by page.
+    """
+    limit, count, last = -1, 0, None
+    while True:
+        before = count
+        try:
+            for row in query(*_page(layout, limit, count, last)):
+                count, last = count + 1, row[0]
+                yield row
+        except DataError as error:
+            if error.sqlite_errorcode != TOO_LARGE or limit == 1:
+                raise
+            limit = _PAGE_ROWS if limit < 0 else max(1, limit // 4)
+            continue
+        if limit < 0 or count - before < limit:
+            return
+        limit += limit // 4 + 1
+
+
+def _page(layout: _Layout, limit: int, count: int, last: Any) -> tuple[str, Row]:
+    """Return the query for ``limit`` rows after the first ``count``, which ended at ``last``."""
+    values, rowid = ",".join(map(_VALUE.format, layout.columns)), layout.rowid
+    source = layout.table if layout.is_virtual else f"{layout.table} NOT INDEXED"
+    if not rowid:
+        return f"SELECT {values} FROM {source} LIMIT ? OFFSET ?", (limit, count)  # noqa: S608
+    where, after = (f"WHERE {rowid} > ?", (last,)) if count else ("", ())
+    sql = f"SELECT {rowid}, {values} FROM {source} {where} ORDER BY {rowid} LIMIT ?"  # noqa: S608
+    return sql, (*after, limit)
+
+
+def _batches(table: str, columns: Sequence[str], rows: Iterable[Row]) -> Iterator[str]:
+    head = f"INSERT INTO {table}({','.join(columns)}) VALUES"
+    batch: list[str] = []
+    size = 0
+    for row in rows:
+        if size > _STATEMENT_BYTES:
+            yield f"{head}{','.join(batch)};"
+            batch, size = [], 0
+        values = ",".join(map(_literal, row))
+        batch.append(f"({values})")
+        size += len(values)
+    if batch:
+        yield f"{head}{','.join(batch)};"
+
+
+def _literal(value: str | bytes | int) -> str:
+    """Return the SQL for a rowid or for a result of ``_VALUE``."""
+    if not isinstance(value, bytes):
+        return str(value)
+    data = value[1:]
+    if value.startswith(b"b"):
+        return f"X'{data.hex().upper()}'"
+    text = data.decode(errors="replace")
+    if _CONTROL.search(text) or text.encode() != data:
+        return f"CAST(X'{data.hex().upper()}' AS TEXT)"
+    if "\r" not in text:
+        return _text(text)
+    # Shells and editors translate line ends, so a carriage return must not appear in the dump.
+    marker, number = "\\r", 0
+    while marker in text:
+        number = 2 * number + 1
+        marker = f"(\\r{number})"
+    marked = text.replace("\r", marker)
+    return f"replace({_text(marked)},'{marker}',char(13))"
+
+
+def _text(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
+
+
+# --- virtual tables -------------------------------------------------------------------------------
+class _VirtualTable:
+    """A virtual table, examined by creating it in a scratch database."""
+
+    def __init__(self, query: Query, entry: _Object) -> None:
+        self._query = query
+        self._entry = entry
+        words = [word.strip("'\"`[]").lower() for word in tokens(entry.sql)]
+        self._words = words[words.index("using") + 1 :]
+        self._module = self._words[0]
+        self.shadows: set[str] = set()
+        try:
+            with closing(self._created()) as scratch:
+                self.shadows = set(_table_names(scratch)) - {entry.name}
+        except apsw.SQLError:  # an unknown module or tokenizer, or it needs another table
+            self.can_be_refilled = False
+            self.shadows = self._declared_shadows()
+            return
+        if self._module == "fts3":  # it creates this one on demand
+            self.shadows |= self._declared_shadows() & {f"{entry.name}_stat"}
+        self.can_be_refilled = self._option("content") is None or self._index_follows_content()
+
+    def dump(self, schema: list[_Object]) -> Iterator[str]:
+        """Yield the statements that create and fill the table."""
+        entry = self._entry
+        if self.can_be_refilled:
+            yield _terminated(entry.sql)
+            yield from self._refill()
+            return
+        name, sql = _text(entry.name), _text(entry.sql)
+        yield "PRAGMA writable_schema=ON;"
+        yield f"INSERT INTO sqlite_master VALUES('table',{name},{name},0,{sql});"
+        for shadow in schema:
+            if shadow.name in self.shadows:
+                yield from _table(self._query, shadow)
+        yield "PRAGMA writable_schema=RESET;"
+
+    def _refill(self) -> Iterator[str]:
+        if not self.shadows:  # it only presents another table, as fts5vocab does
+            return
+        name = self._entry.name
+        if self._module == "fts5":
+            settings = f"""SELECT quote(k), quote(v) FROM {quoted(f"{name}_config")}
+                WHERE k <> 'version'"""  # noqa: S608
+            yield from _batches(quoted(name), [quoted(name), "rank"], self._query(settings, ()))
+        layout = _layout(self._query, name, is_virtual=True)
+        if self._option("languageid") is not None:
+            hidden = "SELECT name FROM pragma_table_xinfo(?) ORDER BY cid DESC LIMIT 1"
+            layout.columns.extend(quoted(row[0]) for row in self._query(hidden, (name,)))
+        yield from _inserts(self._query, layout)
+
+    def _option(self, name: str) -> str | None:
+        pairs = pairwise(pairwise(self._words))
+        return next((value for key, (_, value) in pairs if key == (name, "=")), None)
+
+    def _declared_shadows(self) -> set[str]:
+        """Return the tables that SQLite attributes to this one by their names."""
+        rows = self._query("SELECT name FROM pragma_table_list WHERE type = 'shadow'", ())
+        return {name for (name,) in rows if name.rpartition("_")[0] == self._entry.name}
+
+    def _created(self) -> apsw.Connection:
+        scratch = apsw.Connection("")  # a temporary file, deleted on close
+        try:
+            scratch.execute("BEGIN")
+            scratch.execute(self._entry.sql)
+        except BaseException:
+            scratch.close()
+            raise
+        return scratch
+
+    def _index_follows_content(self) -> bool:
+        """Return whether indexing the external content reproduces a full-text index."""
+        if self._module not in _VOCABULARIES or not self._option("content"):
+            return False
+        with closing(self._created()) as refilled, closing(self._created()) as copied:
+            try:
+                for sql in self._refill():
+                    refilled.execute(sql)
+            except (apsw.Error, DatabaseError):  # copying the shadow tables needs no content
+                return False
+            for shadow in self.shadows:
+                copied.execute(f"DELETE FROM {quoted(shadow)}")  # noqa: S608
+                for sql in _inserts(self._query, _layout(self._query, shadow)):
+                    copied.execute(sql)
+            terms = zip_longest(self._terms(refilled), self._terms(copied))
+            return all(left == right for left, right in terms)
+
+    def _terms(self, scratch: apsw.Connection) -> Iterable[Row]:
+        vocabulary = _VOCABULARIES[self._module].format(quoted(self._entry.name))
+        scratch.execute(f"COMMIT; CREATE VIRTUAL TABLE _dqlite_terms USING {vocabulary}")
+        columns = [row[1] for row in scratch.execute("PRAGMA table_info(_dqlite_terms)")]
+        values = ",".join(f"CAST({quoted(str(column))} AS BLOB)" for column in columns)
+        return scratch.execute(f"SELECT {values} FROM _dqlite_terms")  # noqa: S608
+
+
+def _table_names(scratch: apsw.Connection) -> list[str]:
+    rows = scratch.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")
+    return [str(name) for (name,) in rows]
