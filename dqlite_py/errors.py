@@ -175,7 +175,13 @@ class SnapshotDamaged(OutcomeUnknown):
 
 # --- the request certainly did not happen ------------------------------------------------------
 class RequestRefused(DqliteError):
-    """The request had no effect."""
+    """The request had no effect.
+
+    ``MAY_BE_STALE`` marks refusals that a leader decides from its applied state alone, without a
+    log entry. They count only after a read barrier, see ``replica.routing.Router._recheck``.
+    """
+
+    MAY_BE_STALE: ClassVar[bool] = False
 
 
 class NoLeader(RequestRefused):
@@ -215,9 +221,13 @@ class StatementFailed(RequestRefused):
 class DatabaseNotFound(RequestRefused):
     """No database has this name."""
 
+    MAY_BE_STALE = True
+
 
 class DatabaseExists(RequestRefused):
     """The name is taken."""
+
+    MAY_BE_STALE = True
 
 
 class InvalidDatabaseName(RequestRefused):
@@ -226,6 +236,8 @@ class InvalidDatabaseName(RequestRefused):
 
 class TooManyDatabases(RequestRefused):
     """The cluster has as many databases as it may have."""
+
+    MAY_BE_STALE = True
 
 
 class TransactionEnded(RequestRefused):
@@ -319,13 +331,19 @@ class LeaseTtlTooLarge(RequestRefused):
 class MemberNotFound(RequestRefused):
     """No such member."""
 
+    MAY_BE_STALE = True
+
 
 class MemberExists(RequestRefused):
     """The member id is taken."""
 
+    MAY_BE_STALE = True
+
 
 class PeerUrlExists(RequestRefused):
     """Another member has this peer URL."""
+
+    MAY_BE_STALE = True
 
 
 class MemberBadUrls(RequestRefused):
@@ -339,6 +357,8 @@ class MemberNotEnoughStarted(RequestRefused):
 class MemberNotLearner(RequestRefused):
     """Only a learner can be promoted."""
 
+    MAY_BE_STALE = True
+
 
 class LearnerNotReady(RequestRefused):
     """The learner has not caught up."""
@@ -346,6 +366,8 @@ class LearnerNotReady(RequestRefused):
 
 class TooManyLearners(RequestRefused):
     """The cluster has as many learners as it may have."""
+
+    MAY_BE_STALE = True
 
 
 class UnhealthyCluster(RequestRefused):

@@ -46,9 +46,13 @@ class _ClusterCalls:
     async def member_update(
         self, request: rpc.MemberUpdateRequest, _call: Call
     ) -> rpc.MemberUpdateResponse:
-        if all(member.id != request.ID for member in self._replica.members()):
-            raise MemberNotFound  # before the URLs are looked at (etcd behaviour)
-        check_urls(request.peerURLs)
+        try:
+            check_urls(request.peerURLs)
+        except MemberBadUrls:
+            await self._replica.barrier()
+            if all(member.id != request.ID for member in self._replica.members()):
+                raise MemberNotFound from None  # this error takes precedence (etcd behaviour)
+            raise
         await self._replica.update_member(request.ID, peer_urls=list(request.peerURLs))
         return self._headers.fill(rpc.MemberUpdateResponse(members=self._members()))
 

@@ -129,15 +129,21 @@ class _MaintenanceCalls:
     async def move_leader(
         self, request: rpc.MoveLeaderRequest, _call: Call
     ) -> rpc.MoveLeaderResponse:
-        if self._replica.leader_id != self._replica.member_id:
-            raise NotLeader
+        self._require_leader()
         if request.targetID == 0:  # which would mean "whoever is fit" to the replica
             raise BadLeaderTransferee
         try:
+            # A deposed leader would accept itself as the target, and would not know new members.
+            await self._replica.barrier()
+            self._require_leader()
             await self._replica.transfer_leadership(request.targetID)
         except RequestTimeout:
             raise TransferTimeout from None
         return rpc.MoveLeaderResponse()  # without a header (etcd behaviour)
+
+    def _require_leader(self) -> None:
+        if self._replica.leader_id != self._replica.member_id:
+            raise NotLeader
 
     async def hash(self, _request: rpc.HashRequest, _call: Call) -> rpc.HashResponse:
         return self._headers.fill(await self._upkeep.hash())

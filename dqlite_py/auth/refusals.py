@@ -63,6 +63,8 @@ class PermissionNotGiven(AuthRefusal):
 class PermissionDenied(AuthRefusal):
     """The user may not do this."""
 
+    MAY_BE_STALE = True
+
 
 class RoleNotGranted(AuthRefusal):
     """The user does not have the role that should be taken away."""

@@ -23,6 +23,7 @@ from dqlite_py.records import dataclass
 from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica.applier import Applier, StateChanges
 from dqlite_py.replica.catalog import PRIMARY, Catalog, CatalogHistory, DatabaseRecord, Version
+from dqlite_py.replica.catch_up import CatchUps
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.contract import Machine, Member, RoutedMachine
 from dqlite_py.replica.databases import HEALING_DIRECTORY, DatabaseSeams, DatabaseSet, check_base
@@ -278,6 +279,7 @@ class Parts:
             self.transport,
             machine,
             self.applied,
+            self.barrier,
             world.clock,
             settings.limits,
         )
@@ -356,6 +358,7 @@ class Parts:
             self.driver,
             self.transport,
             self.membership,
+            CatchUps(self.raw, self.transport, world.clock),
             world.disk,
             self.files,
             world.clock,

@@ -8,7 +8,7 @@ Each database has its turn alone; only a snapshot needs all of them at one index
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -206,25 +206,22 @@ class Checkpointer:
     async def _drained_sample(
         self, chosen: Sequence[HostedDatabase] | None
     ) -> tuple[int, list[_Run]]:
-        """Like ``_sample``, at a moment when nothing is executing or uncommitted."""
-        gates: list[Callable[[], None]] = []
-        try:
-            while True:
-                hosted = self._chosen(chosen)
-                for one in reversed(hosted):  # the primary, with the most clients, waits for nobody
-                    gates.append(self._leadership.close_gate(one))
-                    await self.drained(one)
+        """Like ``_sample``, at a moment when nothing is executing or uncommitted.
+
+        A database that is created meanwhile executes nothing before the sample, and one that is
+        dropped is left out of it. Neither starts the wait again, which might then never end.
+        """
+        while True:
+            with self._leadership.gating_new_databases() as gates:
+                # The primary is last, so that the most clients wait for no other database.
+                for hosted in reversed(self._chosen(chosen)):
+                    gates.callback(self._leadership.close_gate(hosted))
+                    await self.drained(hosted)
                 sample = await self._sample(chosen)
-                # Others may have been created meanwhile, or this member may lead again.
-                quiet = not any(one.speculation or one.rolling_back for one in hosted)
-                if quiet and hosted == self._chosen(chosen):
+                # The leadership may have been lost and won again meanwhile.
+                if not any(one.speculation or one.rolling_back for one in self._chosen(chosen)):
                     return sample
-                while gates:
-                    gates.pop()()
-                await asyncio.sleep(_RETRY_S)
-        finally:
-            for open_gate in gates:
-                open_gate()
+            await asyncio.sleep(_RETRY_S)
 
     async def drained(self, hosted: HostedDatabase) -> None:
         """Return when nothing is executing or uncommitted in a database.

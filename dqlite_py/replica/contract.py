@@ -293,7 +293,8 @@ class ReplicaPort(Protocol):
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
         """Run a registered call on the leader, here or over the peer connection.
 
-        A leader is waited for as long as by any request, and ``timeout_s`` at most.
+        A leader is waited for as long as by any request, and ``timeout_s`` at most. After a refusal
+        that may be stale (``RequestRefused.MAY_BE_STALE``) the call runs again behind a barrier.
         """
 
     async def call_member(

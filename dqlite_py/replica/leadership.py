@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
 from dqlite_py.raft import RawNode, Role
@@ -80,6 +81,7 @@ class Leadership:
         self._seats: dict[int, _Seat] = {}  # by creation index
         self.resting: dict[int, _Seat] = {}  # those whose pipeline does not execute
         self._listeners: list[LeadershipListener] = []
+        self._gates: ExitStack | None = None  # see ``gating_new_databases``
         self.term = 0  # in which this member may propose: its no-op is applied; else 0
         self.serving = False  # whether this member executes writes now
         self._creating = 0  # term in which the primary's creation was proposed
@@ -137,6 +139,19 @@ class Leadership:
         pipeline.close_gate()
         return pipeline.open_gate
 
+    @contextmanager
+    def gating_new_databases(self) -> Iterator[ExitStack]:
+        """Close the gate of each database that is hosted within the block, until the block ends.
+
+        The caller may add other gates to the stack that is yielded. Does not nest.
+        """
+        assert self._gates is None
+        with ExitStack() as self._gates:
+            try:
+                yield self._gates
+            finally:
+                self._gates = None
+
     def host(self, hosted: HostedDatabase, start_index: int = 0) -> None:
         """A database is open for SQL here (again): it was created, opened or replaced.
 
@@ -158,6 +173,8 @@ class Leadership:
         number = hosted.record.creation_index
         self._seats[number] = self.resting[number] = seat = _Seat(hosted, pipeline)
         seat.start_index = start_index
+        if self._gates is not None:
+            self._gates.callback(self.close_gate(hosted))
         if hosted.record.name == PRIMARY:
             self.pipeline = pipeline
             self._databases.primary = hosted

@@ -402,7 +402,7 @@ class Replica:
         found = []
         await self.ready()  # SQL runs from then on
         async with parts.checkpointer.still():
-            for hosted in parts.databases.hosted:
+            for hosted in list(parts.databases.hosted):  # creates and drops change the list
                 problems = await hosted.read_problems()
                 digest, size_bytes = await hosted.image_digest()
                 name = hosted.record.name

@@ -1,7 +1,8 @@
 """Writes and leader-only calls find the leader, wherever it is (rule 14).
 
 A request is sent again only when it certainly had no effect: nobody led, the member asked did not
-lead, or nothing was sent. Everything else is answered as it is.
+lead, or nothing was sent. A refusal that may rest on stale state is checked again after a read
+barrier (rule 26). Everything else is answered as it is.
 """
 
 from __future__ import annotations
@@ -12,10 +13,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from dqlite_py.errors import (
+    LeaderChanged,
     NoLeader,
     NotLeader,
     PeerFailed,
     PeerUnreachable,
+    RequestRefused,
     RequestTimeout,
     TooManyRequests,
 )
@@ -36,7 +39,7 @@ from dqlite_py.replica.driver import Driver
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.reachability import Absences
-from dqlite_py.replica.read_index import AppliedIndex
+from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
 from dqlite_py.seams import Clock
 
 if TYPE_CHECKING:  # a witness has a `PeerPort` and no databases
@@ -61,6 +64,7 @@ class Router:
         transport: PeerTransport,
         machine: RoutedMachine,
         applied: AppliedIndex,
+        barrier: ReadBarrier,
         clock: Clock,
         limits: ReplicaLimits,
     ) -> None:
@@ -71,6 +75,7 @@ class Router:
         self._transport = transport
         self._machine = machine
         self._applied = applied
+        self._barrier = barrier
         self._clock = clock
         self._limits = limits
         self._timeout_s = limits.request_timeout_s
@@ -159,7 +164,37 @@ class Router:
 
     # --- calls ------------------------------------------------------------------------------
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Run a registered call on the leader; see ReplicaPort.call_leader."""
+        """Run a registered call on the leader; see ReplicaPort.call_leader.
+
+        A remote leader rechecks its own refusals. This member does so too, because a leader of an
+        older version does not, and so that local reads afterwards agree with the refusal.
+        """
+        attempt = partial(self._call_leader, method, payload, timeout_s)
+        return await self._recheck(attempt, accepted_term=self._leadership.term)
+
+    async def _recheck(
+        self, attempt: Callable[[], Awaitable[bytes]], *, accepted_term: int = 0
+    ) -> bytes:
+        """Run ``attempt``; if its refusal may be stale, run it once more after a read barrier.
+
+        The second attempt sees everything that was acknowledged before the request arrived, so its
+        outcome is final. Raises what the barrier raises.
+
+        ``accepted_term`` is the term in which this member, as leader, authorized the request
+        without a barrier. If that term is over, the authorization may be stale as well, so
+        LeaderChanged is raised and the request does not reach the new leader.
+        """
+        try:
+            return await attempt()
+        except RequestRefused as refusal:
+            if not refusal.MAY_BE_STALE:
+                raise
+        await self._barrier.wait()
+        if accepted_term and accepted_term != self._leadership.term:
+            raise LeaderChanged
+        return await attempt()
+
+    async def _call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
         deadline_s = self._clock.now_s() + timeout_s
         patience_s = self._timeout_s  # without a leader, however long the call itself may take
         while True:
@@ -187,7 +222,7 @@ class Router:
         handler = self._handlers.get(method)
         if handler is None:
             raise PeerFailed(detail=f"unknown call {method!r}")
-        return handler(payload)
+        return self._recheck(partial(handler, payload))
 
     def _serve_write(self, payload: bytes) -> asyncio.Future[bytes]:
         command = self._machine.decode_command(payload)

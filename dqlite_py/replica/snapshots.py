@@ -34,10 +34,11 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import ConfState, Message, Snapshot, SnapshotTemporarilyUnavailable
 from dqlite_py.records import dataclass
-from dqlite_py.replica import catalog, own_pages
 from dqlite_py.replica import catalog as catalogs
+from dqlite_py.replica import own_pages
 from dqlite_py.replica.applier import Applier, StateChanges
 from dqlite_py.replica.catalog import CatalogHistory, DatabaseRecord, Version
+from dqlite_py.replica.catch_up import CatchUps
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
@@ -58,7 +59,8 @@ from dqlite_py.vfs.sums import ImageSums
 STAGING_DIRECTORY: Final = "staging"
 _NO_ROOM_S = 30.0  # before a copy is tried again on a disk that had no room for it
 _KEEP_STAGE_S = 60.0
-_INSTALL_S = 10.0
+_RETRY_STREAM_S = 10.0  # for which a stage stays usable without a stream
+_OFFER_TICKS = 3  # for which a new stage is not replaced
 _NOTES_VERSION: Final = 5  # of the peer protocol: who speaks it reads notes in a snapshot's head
 
 
@@ -83,6 +85,7 @@ class SnapshotSource:
         driver: Driver,
         transport: PeerTransport,
         membership: Membership,
+        catch_ups: CatchUps,
         disk: Disk,
         files: Worker,
         clock: Clock,
@@ -103,6 +106,7 @@ class SnapshotSource:
         self._driver = driver
         self._transport = transport
         self._membership = membership
+        self._catch_ups = catch_ups
         self._tasks = tasks
         self._counters = counters
         self._stage: _Stage | None = None
@@ -112,14 +116,11 @@ class SnapshotSource:
 
     @property
     def floor(self) -> int | None:
-        """The log must not be trimmed beyond this index: who is being sent it goes on there."""
-        stage = self._stage
-        if stage is None:
-            return None
-        # A moment longer than the stream, for the receiver installs before it asks for entries.
-        # Not as long as the stage is kept: the log would grow without need.
-        lately = self._clock.now_s() - stage.used_s < _INSTALL_S
-        return stage.head.index if stage.streams or lately else None
+        """The index beyond which the log must not be trimmed, for the recipients of snapshots."""
+        floors, stage = self._catch_ups.floors(), self._stage
+        if stage and (stage.streams or self._clock.now_s() - stage.used_s < _RETRY_STREAM_S):
+            floors.append(stage.head.index)
+        return min(floors, default=None)
 
     def _log_start(self, witness_id: int) -> Snapshot:
         """Return what a witness begins its log with: as early as the log here goes on from.
@@ -141,9 +142,9 @@ class SnapshotSource:
         if self._is_witness(to):
             return self._log_start(to)
         stage = self._stage
-        # A core refuses a snapshot whose configuration does not contain it, so one from before
-        # the last membership change is of no use to the member that was added.
-        oldest = max(self._storage.first_index() - 1, self._history.latest.index)
+        # A core refuses a snapshot whose configuration does not contain it. All other changes of
+        # the catalogue after the snapshot reach the member through the log.
+        oldest = max(self._storage.first_index() - 1, self._history.first_with(to))
         if stage is None or stage.spoiled or stage.head.index < oldest:
             self._wanted.set()
             raise SnapshotTemporarilyUnavailable
@@ -165,9 +166,10 @@ class SnapshotSource:
                 await self._drop_unused()
                 continue
             await self._make_stage()
-            # The core asks with every entry it appends; all that asked meanwhile are served by
-            # this stage. Making another at once would take it away before anyone could use it.
+            # Waiting members ask again with the next heartbeat. Let their streams begin before
+            # a member that was added during the copy has this stage replaced.
             self._wanted.clear()
+            await asyncio.sleep(_OFFER_TICKS * self._limits.tick_interval_s)
 
     async def _drop_unused(self) -> None:
         stage = self._stage
@@ -204,11 +206,11 @@ class SnapshotSource:
             await asyncio.sleep(_NO_ROOM_S)
             return
         head = SnapshotHead(
-            index, term, version.conf_state, catalog.encode(version.catalog), tuple(copies)
+            index, term, version.conf_state, catalogs.encode(version.catalog), tuple(copies)
         )
         self._stage = _Stage(head, directory, self._clock.now_s())
 
-    async def _copies(self, wanted: catalog.Catalog, directory: str) -> list[SnapshotFile] | None:
+    async def _copies(self, wanted: catalogs.Catalog, directory: str) -> list[SnapshotFile] | None:
         """Copy all databases of a catalogue; None if the disk has no room for it."""
         # No checkpoint runs while the lock is held, so the files do not change.
         present = self._databases.as_of(wanted)
@@ -323,6 +325,7 @@ class SnapshotSource:
             stage.used_s = self._clock.now_s()
         if ok:
             self.sent += 1
+            self._catch_ups.snapshot_sent(message.to, stage.head.index, stage.used_s - began_s)
             self._transport.send(message)
         self._driver.snapshot_sent(message.to, ok)
 
@@ -390,10 +393,7 @@ class SnapshotSource:
 
 @dataclass(slots=True)
 class Incoming:
-    """A snapshot being received.
-
-    Receiving a snapshot: into a new generation, switched to by one manifest rename (rule 6).
-    """
+    """A snapshot being received into a new generation, which one rename activates (rule 6)."""
 
     head: SnapshotHead
     generation: int
