@@ -80,6 +80,10 @@ class Servers:
         for wire in list(self._wires.values()):
             wire.interrupt()
 
+    def rotate(self) -> None:
+        """Send the next call to the next server, and try the current one last."""
+        self._addresses = [*self._addresses[1:], self._addresses[0]]
+
     def leave_behind(self) -> None:
         """(in a process just forked) Connect anew when a server is asked next."""
         self._wires = {}
@@ -125,7 +129,7 @@ class Servers:
             if failure.code == "INTERNAL":
                 raise _exception(failure, maybe_done=False, database="") from None
             if failure.code in PASSING:
-                self._addresses.append(self._addresses.pop(0))
+                self.rotate()
         finally:
             self.asking_since_s = None
         if answer is None and self.interruptions != before:
@@ -188,7 +192,7 @@ class Servers:
                     name = database or self._settings.database
                     raise _exception(failure, maybe_done, name) from None
                 self.failure = failure.detail or failure.code
-            self._addresses.append(self._addresses.pop(0))
+            self.rotate()
             tried += 1
             if tried % len(self._addresses) == 0:
                 await wire.pause(pause_s)
