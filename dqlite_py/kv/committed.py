@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
@@ -16,7 +15,6 @@ from dqlite_py.kv.store import COMPACT_STARTED, NEVER_COMPACTED, View
 from dqlite_py.loop.answers import Answer
 from dqlite_py.loop.askers import is_behind
 from dqlite_py.replica.contract import ReplicaPort, Session
-from dqlite_py.sqlite.readers import Scan
 
 if TYPE_CHECKING:
     from dqlite_py.kv.machine import EtcdMachine
@@ -43,20 +41,12 @@ class CommittedReader:
         self._replica = replica
         self._machine = machine
 
-    async def read(
-        self,
-        query: Callable[[View], T],
-        *,
-        inline: bool,
-        gated: bool = False,
-        scanned_bytes: int = 0,
-    ) -> T:
+    async def read(self, query: Callable[[View], T], *, inline: bool, gated: bool = False) -> T:
         """Run ``query`` on the committed state; what it raises is passed on.
 
         ``inline`` runs it on the event loop, for queries of a few rows. ``gated`` is for queries
-        that look at more than keys, of which there are no old versions. With ``scanned_bytes`` it
-        is a `Scan`. A query may run more than once. Raises RequestTimeout if the member can not
-        offer a consistent state.
+        that look at more than keys, of which there are no old versions. A query may run more than
+        once. Raises RequestTimeout if the member cannot offer a consistent state.
         """
         for _ in range(_ATTEMPTS):
             if not self._machine.has_schema:
@@ -65,9 +55,7 @@ class CommittedReader:
                 continue
             try:
                 # Sampled before any snapshot is fixed, so that it is surely within it.
-                run: Callable[[Session], T] = partial(self._run, query, self._machine.revision)
-                if scanned_bytes:
-                    run = Scan(run, scanned_bytes)
+                run = partial(self._run, query, self._machine.revision)
                 if inline:
                     return self._replica.read_now(run)
                 read = self._replica.read_gated if gated else self._replica.read
@@ -77,10 +65,6 @@ class CommittedReader:
             except Overtaken:
                 await asyncio.sleep(_PAUSE_S)
         raise errors.RequestTimeout
-
-    async def scan(self, query: Callable[[View], T]) -> T:
-        """Run a query that is part of reading all there is; as ``read``."""
-        return await self.read(query, inline=False, scanned_bytes=sys.maxsize)
 
     def _run(self, query: Callable[[View], T], revision: int, session: Session) -> T:
         return query(self.view(revision, session))

@@ -172,9 +172,10 @@ async def _read_on(
 ) -> T | _Progress:
     """Read the next chunk, and on another thread the one behind it."""
     if now is None or not now.middle:
-        return await reader.scan(partial(chunk, now))
+        return await reader.read(partial(chunk, now), inline=False)
     found, part = await both(
-        reader.scan(partial(chunk, now)), reader.scan(partial(_part_behind, now))
+        reader.read(partial(chunk, now), inline=False),
+        reader.read(partial(_part_behind, now), inline=False),
     )
     if part is None or not isinstance(found, _Progress) or found.next_id != now.middle:
         return found

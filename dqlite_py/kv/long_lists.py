@@ -20,7 +20,7 @@ from dqlite_py.http.grpc.messages import InPieces
 from dqlite_py.kv import ranges
 from dqlite_py.kv.committed import both
 from dqlite_py.kv.counts import Counts, Sizes
-from dqlite_py.kv.encoded import ROW_BYTES, EncodedRange, LongRange
+from dqlite_py.kv.encoded import EncodedRange, LongRange
 from dqlite_py.kv.machine import EtcdMachine
 from dqlite_py.kv.ranges import Measured, Place, Rows
 from dqlite_py.kv.running_lists import RunningList
@@ -35,14 +35,13 @@ _Request = rpc_pb2.RangeRequest
 
 
 class ReadInterval(Protocol):
-    """Reads what a caller may see of an interval; see `Scan` for ``scanned_bytes``."""
+    """Reads what a caller may see of an interval."""
 
     async def __call__(
         self,
         query: Callable[[View], T],
         request: rpc_pb2.RangeRequest,
         caller: Caller | None,
-        scanned_bytes: int = 0,
     ) -> T:
         """Run ``query``; raise AuthOldRevision if users have changed since the caller's."""
 
@@ -57,7 +56,6 @@ class _List:
         self.caller = caller
         self.place = place  # how far it has come
         self.running = RunningList(replica)
-        self.size_bytes = 0  # at least, as far as it is known
 
     def section(self, start: bytes, end: bytes) -> tuple[_Request, Place]:
         """Return the request for some of its keys, and where that begins."""
@@ -84,14 +82,13 @@ class LongLists:
         response = rpc_pb2.RangeResponse()
         response.header.revision = start.header_revision
         asked = _List(request, caller, start, self._replica)
-        asked.size_bytes = ranges.HELD_BYTES  # at least
         found = await self._measure(asked)
         response.count = found.sent
         if found.sent == request.limit:
             count = partial(ranges.count, request, start.revision, found, counts=self._counts)
             response.count = await self._read_on(asked, count)
             response.more = response.count > found.sent
-        asked.place, asked.size_bytes = start, found.size_bytes
+        asked.place = start
 
         async def read() -> AsyncGenerator[InPieces, None]:
             apart = ranges.CHUNK_BYTES // 2 * found.sent // (found.size_bytes + 1)
@@ -114,7 +111,6 @@ class LongLists:
             # So many would not show that they are all.
             async for parts in self._parts(asked, ranges.measure, ranges.MEASURED_ROWS - 1):
                 size_bytes += sum(part.size_bytes for part in parts)
-                asked.size_bytes = max(asked.size_bytes, size_bytes)
                 last = next((part.last for part in reversed(parts) if part.last), last)
             found = Measured(size_bytes, asked.place.sent, last, None)
         if request.limit <= 0:
@@ -136,13 +132,11 @@ class LongLists:
         piece = await self._read(query, request, caller)
         while piece.then is not None:
             asked.place = piece.then
-            asked.size_bytes += piece.response.size_bytes
             await tell(piece.response)
             apart = piece.then.sent // 2
             async with aclosing(self._pairs(asked, ranges.next_rows, apart)) as pairs:
                 async for parts in pairs:
                     for part in _messages(parts):
-                        asked.size_bytes += part.size_bytes
                         await tell(part)
             await asked.running.goes_on(asked.place.revision)
             query = partial(ranges.piece, request, asked.place, counts=self._counts)
@@ -180,7 +174,6 @@ class LongLists:
             if len(ends) < 2:
                 look = partial(ranges.keys_apart, asked.request, place, apart)
                 ends = deque(await self._read_on(asked, look))
-                asked.size_bytes = max(asked.size_bytes, len(ends) * usual * ROW_BYTES)
             if len(ends) < 2:
                 return
             middle, end = ends.popleft(), ends.popleft()
@@ -212,7 +205,7 @@ class LongLists:
                 state = await self._machine.auth.known()
                 caller = caller._replace(revision=max(caller.revision, state.revision))
             try:
-                return await self._read(query, asked.request, caller, asked.size_bytes)
+                return await self._read(query, asked.request, caller)
             except AuthOldRevision:  # they have changed again
                 await asyncio.sleep(0)
 

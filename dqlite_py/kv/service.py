@@ -159,13 +159,11 @@ class KvService:
         query: Callable[[View], T],
         request: rpc_pb2.RangeRequest,
         caller: Caller | None,
-        scanned_bytes: int = 0,
     ) -> T:
         return await self._read(
             query,
             lambda state: permissions.check_range(state, caller, request),
             inline=False,
-            scanned_bytes=scanned_bytes,
         )
 
     async def range_stream(
@@ -285,7 +283,6 @@ class KvService:
         permit: Callable[[AuthState], None],
         *,
         inline: bool,
-        scanned_bytes: int = 0,
     ) -> T:
         book = self._machine.auth
         before = book.state if book.is_off else await book.known()
@@ -293,7 +290,7 @@ class KvService:
             permit(before)
         # On the event loop nothing can wait for a client that leaves its answers untaken.
         inline = inline and not is_behind(ASKER.get())
-        answer = await self._reader.read(query, inline=inline, scanned_bytes=scanned_bytes)
+        answer = await self._reader.read(query, inline=inline)
         if not (book.is_off and before is book.state):
             # What was read may be newer than what was permitted.
             after = await book.known()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import apsw
 
@@ -13,11 +13,8 @@ from dqlite_py.seams import Clock
 from dqlite_py.sqlite.batch import BatchRunner
 from dqlite_py.sqlite.connections import open_configured
 from dqlite_py.sqlite.readers import ReaderPool
-from dqlite_py.vfs.direct import DirectVFS, FileLook
 from dqlite_py.vfs.sums import PageSums
 from dqlite_py.vfs.wal import NodeVFS, VirtualWal, WalIndex
-
-DIRECT_READERS: Final = 2  # more would wait for a processor
 
 
 class Opening(NamedTuple):
@@ -32,16 +29,16 @@ class Opening(NamedTuple):
     writer_cache_kib: int
     reader_cache_kib: int
     foreign_keys: bool
-    reads_directly: bool  # also
+    reads_directly: bool = False
 
     def open(self, readers: int, kept_frames: int) -> OpenConnections:
         """Open all of them; if one can not be opened, none stays open. Raises apsw.Error."""
         path, clock = self.path, self.clock
         with ExitStack() as made:
 
-            def opened(vfs: NodeVFS, cache_kib: int, *, query_only: bool) -> apsw.Connection:
+            def opened(cache_kib: int, *, query_only: bool) -> apsw.Connection:
                 connection = open_configured(
-                    vfs,
+                    self.vfs,
                     path,
                     cache_kib=cache_kib,
                     query_only=query_only,
@@ -50,21 +47,13 @@ class Opening(NamedTuple):
                 made.callback(connection.close)
                 return connection
 
-            reader = partial(opened, cache_kib=self.reader_cache_kib, query_only=True)
-            writer = opened(self.vfs, self.writer_cache_kib, query_only=False)
-            usual = [reader(self.vfs) for _ in range(readers)]
-            direct_vfs, direct = None, []
-            if self.reads_directly:
-                direct_vfs = DirectVFS(self.wal, self.sums)
-                made.callback(direct_vfs.unregister)
-                direct = [reader(direct_vfs) for _ in range(DIRECT_READERS)]
-            look = FileLook(self.wal, self.wal_index, self.sums, clock) if direct else None
+            reader = partial(opened, self.reader_cache_kib, query_only=True)
+            writer = opened(self.writer_cache_kib, query_only=False)
             found = OpenConnections(
                 writer,
                 BatchRunner(writer, self.wal, self.wal_index, path, kept_frames),
-                ReaderPool(usual, clock, path, look, direct),
-                ReaderPool([reader(self.vfs)], clock, path),
-                direct_vfs,
+                ReaderPool([reader() for _ in range(readers)], clock, path),
+                ReaderPool([reader()], clock, path),
             )
             made.pop_all()
             return found
@@ -77,7 +66,6 @@ class OpenConnections(NamedTuple):
     runner: BatchRunner
     readers: ReaderPool
     loop_reader: ReaderPool  # the event loop's own
-    direct_vfs: DirectVFS | None
 
     def close(self) -> None:
         """Close every connection, without a checkpoint; new reads are refused from now on.
@@ -91,5 +79,3 @@ class OpenConnections(NamedTuple):
         if not (self.readers.close() and self.loop_reader.close()):
             raise ReadersBusy
         self.writer.close()
-        if self.direct_vfs is not None:
-            self.direct_vfs.unregister()

@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Any, TypeVar
 
 import apsw
@@ -16,7 +15,6 @@ import apsw
 from dqlite_py.errors import InvariantBroken, ReadInterrupted, TooManyRequests
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.connections import translate
-from dqlite_py.vfs.direct import FileLook
 
 T = TypeVar("T")
 
@@ -53,35 +51,13 @@ class Streamed:
         """(reader) Run it."""
 
 
-class Scan:
-    """A query that is part of reading ``size_bytes``, so far or in all: see `vfs.direct`."""
-
-    def __init__(self, query: Callable[[Any], Any], size_bytes: int) -> None:
-        self._query = query
-        self.size_bytes = size_bytes
-
-    def __call__(self, session: Any) -> Any:
-        """(reader) Run it."""
-        return self._query(session)
-
-
-class _NotDirectly(Exception):
-    """The file was not looked at yet, or others have the connections for it: read as usual."""
-
-
 class _Reader:
-    """One read connection and, while it is in use, the time when the use began.
+    """One read connection and, while it is in use, the time when the use began."""
 
-    With a ``look`` it reads the file past the checksums.
-    """
+    __slots__ = ("_clock", "connection", "ends_s", "since_s", "stop")
 
-    __slots__ = ("_clock", "connection", "ends_s", "look", "since_s", "stop")
-
-    def __init__(
-        self, connection: apsw.Connection, clock: Clock | None, look: FileLook | None = None
-    ) -> None:
+    def __init__(self, connection: apsw.Connection, clock: Clock | None) -> None:
         self._clock = clock
-        self.look = look
         self.connection = connection
         self.since_s: float | None = None
         self.ends_s = math.inf
@@ -99,18 +75,10 @@ class ReaderPool:
     """A fixed set of read connections, usable from any thread, one query each at a time."""
 
     def __init__(
-        self,
-        connections: Sequence[apsw.Connection],
-        clock: Clock | None,
-        path: str,
-        look: FileLook | None = None,
-        direct: Sequence[apsw.Connection] = (),
+        self, connections: Sequence[apsw.Connection], clock: Clock | None, path: str
     ) -> None:
-        """``direct`` connections read the file past its checksums, so ``look`` does that before."""
-        self._look = look
-        self._idle = deque(_Reader(connection, clock) for connection in connections)
-        self._idle_direct = deque(_Reader(connection, clock, look) for connection in direct)
-        self._all = [*self._idle, *self._idle_direct]
+        self._all = [_Reader(connection, clock) for connection in connections]
+        self._idle = deque(self._all)
         self._clock = clock
         self._path = path
         self._closed = False
@@ -130,29 +98,11 @@ class ReaderPool:
         after ``stop`` was set; TooManyRequests when every connection is in use; StatementFailed or
         Fatal for an error of SQLite.
         """
-        if first_step is not None and self._should_be_direct(query):
-            with suppress(_NotDirectly):
-                return self._read(self._idle_direct, query, first_step, stop)
-        return self._read(self._idle, query, first_step, stop)
-
-    def _should_be_direct(self, query: object) -> bool:
-        look = self._look
-        return look is not None and isinstance(query, Scan) and look.pays(query.size_bytes)
-
-    def _read(
-        self,
-        idle: deque[_Reader],
-        query: Callable[[apsw.Connection], T],
-        first_step: Callable[[], None] | None,
-        stop: Stop | None,
-    ) -> T:
         if self.paused or (stop is not None and stop.wanted):
             raise ReadInterrupted
         try:
-            reader = idle.popleft()
+            reader = self._idle.popleft()
         except IndexError:
-            if idle is self._idle_direct:
-                raise _NotDirectly from None
             raise ReadInterrupted if self._closed or self.paused else TooManyRequests from None
         reader.since_s = 0.0 if self._clock is None else self._clock.now_s()
         reader.stop = stop
@@ -160,23 +110,22 @@ class ReaderPool:
             query.begins(stop)
         reader.ends_s = reader.since_s + ALONE_S_MAX if first_step is None else math.inf
         try:
-            return self._run(reader, query, first_step)
+            return self._run(reader.connection, query, first_step)
         finally:
             reader.since_s = reader.stop = None
-            idle.append(reader)
+            self._idle.append(reader)
 
     def _run(
         self,
-        reader: _Reader,
+        connection: apsw.Connection,
         query: Callable[[apsw.Connection], T],
         first_step: Callable[[], None] | None,
     ) -> T:
-        connection = reader.connection
         try:
             if first_step is None:
                 result = query(connection)
             else:
-                result = _in_transaction(reader, query, first_step)
+                result = _in_transaction(connection, query, first_step)
         except apsw.InterruptError as error:
             raise ReadInterrupted from error
         except apsw.Error as error:
@@ -220,19 +169,17 @@ class ReaderPool:
 
     def busy(self) -> int:
         """Return how many connections are in use."""
-        return len(self._all) - len(self._idle) - len(self._idle_direct)
+        return len(self._all) - len(self._idle)
 
     def close(self) -> bool:
         """Close all connections if none is in use; otherwise change nothing and return False."""
         taken: list[_Reader] = []
         self._closed = True
-        for idle in (self._idle, self._idle_direct):
-            while idle:
-                taken.append(idle.popleft())
+        while self._idle:
+            taken.append(self._idle.popleft())
         if len(taken) != len(self._all) or self._interrupting:
             self._closed = False
-            self._idle.extend(reader for reader in taken if reader.look is None)
-            self._idle_direct.extend(reader for reader in taken if reader.look is not None)
+            self._idle.extend(taken)
             return False
         for reader in taken:
             reader.connection.close()
@@ -241,16 +188,13 @@ class ReaderPool:
 
 
 def _in_transaction(
-    reader: _Reader,
+    connection: apsw.Connection,
     query: Callable[[apsw.Connection], T],
     first_step: Callable[[], None],
 ) -> T:
-    connection = reader.connection
     connection.execute("BEGIN")
     try:
         connection.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()
-        if reader.look is not None and not reader.look.take(connection, reader.is_stopped):
-            raise _NotDirectly
         first_step()
         return query(connection)
     finally:

@@ -30,6 +30,10 @@ class ImageSums:
         self._page_size = page_size
         self._crc = self._length = 0  # of the page that has begun
 
+    def finish(self) -> array[int]:
+        """Return all checksums, including one for an incomplete last page."""
+        return self.sums + array("I", [self._crc or 1]) if self._length else self.sums
+
     def add(self, data: bytes) -> None:
         """Take the next bytes, however many."""
         view, at = memoryview(data), 0
@@ -66,6 +70,7 @@ class PageSums:
         self._page_size = page_size
         self.sums: array[int] = array("I") if known is None else known
         self._written = 0  # the page that is being written
+        self._unreliable: set[int] = set()  # forgotten pages that have not been written since
         self.unsaved: set[int] = set()  # pages whose sums have changed since somebody stored them
 
     def guard(self, file: apsw.VFSFile) -> None:
@@ -78,20 +83,20 @@ class PageSums:
         page_size = self._page_size
 
         def checked_read(amount: int, offset: int) -> bytes:
+            if amount == page_size:  # nearly every read, so this path is kept short
+                data = read(amount, offset)
+                number = offset // page_size + 1
+                try:
+                    if self.sums[number - 1] == crc32(data, number):
+                        return data
+                except IndexError:  # the page has no checksum
+                    return data
+                return self._once_more(read, number) if self.has(number) else data
             if amount < page_size <= offset:
                 at = offset % page_size
                 return checked_read(page_size, offset - at)[at : at + amount]
             data = read(amount, offset)
-            if amount == page_size:
-                number = offset // page_size + 1
-                sums = self.sums
-                if number <= len(sums) and sums[number - 1] not in (
-                    crc32(data, number) or 1,
-                    UNKNOWN,
-                ):
-                    return self._once_more(read, number)
-            elif amount > page_size:
-                self.check(data, offset)
+            self.check(data, offset, amount)
             return data
 
         def summed_write(data: bytes, offset: int) -> None:
@@ -121,16 +126,19 @@ class PageSums:
         page_size, written = self._page_size, self._written  # before, for it may end meanwhile
         data = read(page_size, (number - 1) * page_size)
         if number not in (written, self._written):
-            self.check(data, (number - 1) * page_size)
+            self.check(data, (number - 1) * page_size, page_size)
         return data
 
-    def check(self, data: bytes | memoryview, offset: int) -> None:
-        """Raise DamagedPageError unless the file's pages from ``offset`` on may be these."""
+    def check(self, data: bytes, offset: int, length: int) -> None:
+        """Verify ``data``, the result of reading ``length`` bytes from the page at ``offset`` on.
+
+        Raises DamagedPageError for a page that differs from its checksum. That includes a page that
+        a truncated file lacks, which SQLite would read as zeros.
+        """
         view, page_size, first = memoryview(data), self._page_size, offset // self._page_size
-        known = self.sums[first : first + len(data) // page_size]  # others may cut them meanwhile
-        for number, (at, expected) in enumerate(
-            zip(range(0, len(data), page_size), known, strict=False), first + 1
-        ):
+        known = self.sums[first : first + length // page_size]  # others may cut them meanwhile
+        for place, expected in enumerate(known):
+            number, at = first + place + 1, place * page_size
             if expected not in (page_sum(number, view[at : at + page_size]), UNKNOWN):
                 raise DamagedPageError(number)
 
@@ -140,6 +148,7 @@ class PageSums:
         if number > len(sums):
             sums.frombytes(bytes((number - len(sums)) * sums.itemsize))
         sums[number - 1] = found
+        self._unreliable.discard(number)
         self.unsaved.add(number)
 
     def has(self, number: int) -> bool:
@@ -151,10 +160,14 @@ class PageSums:
         return len(self.sums) >= page_count and UNKNOWN not in self.sums
 
     def learn(self, first: int, data: bytes) -> None:
-        """Take the file's pages from ``first`` on for what was written, where nobody knows."""
-        view, page_size, sums = memoryview(data), self._page_size, self.sums
+        """Compute the missing checksums of the file's pages from ``first`` on.
+
+        Forgotten pages are skipped: after a failed sync their bytes may exist only in the page
+        cache, and the older bytes that return later would be reported as damage.
+        """
+        view, page_size = memoryview(data), self._page_size
         for number, at in enumerate(range(0, len(data), page_size), first):
-            if number > len(sums) or sums[number - 1] == UNKNOWN:
+            if not self.has(number) and number not in self._unreliable:
                 self.note(number, page_sum(number, view[at : at + page_size]))
 
     def cut(self, page_count: int) -> None:
@@ -169,6 +182,7 @@ class PageSums:
         """
         sums = self.sums
         for number in numbers:
+            self._unreliable.add(number)
             if number <= len(sums):
                 sums[number - 1] = UNKNOWN
                 self.unsaved.add(number)

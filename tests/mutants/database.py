@@ -358,22 +358,6 @@ MUTANTS: Final = (
         likely=("test_they_can_be_opened_while_a_checkpoint_writes_the_first_page",),
     ),
     Mutant(
-        name="file-read-directly-before-all-is-checked",
-        within="FileLook._look_on",
-        old="""
-            if self._now_s() > until_s:
-                return False
-        """,
-        new="""
-            if self._now_s() > until_s:
-                return True
-        """,
-        slip="a look that found no damage is a good one",
-        breaks="all of a file is checked before connections read it directly",
-        chosen_from="design",
-        likely=("test_a_large_file_is_looked_at_bit_by_bit",),
-    ),
-    Mutant(
         name="delta-on-another-page-is-data",
         within="_decode_deltas",
         old="len(image) != page_size or page_sum(number, image) != expected",

@@ -339,15 +339,6 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("page-under-a-checkpoint-counts-as-damaged",),
         ),
         Invariant(
-            "So it is for connections that read the file directly: all of it is checked before",
-            (
-                "test_damage_is_found_before_the_first_row_is_told",
-                "test_a_large_file_is_looked_at_bit_by_bit",
-                "test_a_look_counts_for_a_while",
-            ),
-            ("file-read-directly-before-all-is-checked",),
-        ),
-        Invariant(
             "A delta makes the page that was meant, or none",
             (
                 "test_deltas_are_small_and_make_the_same_pages",
@@ -438,10 +429,10 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("test_sqlite_connection_state",),
         ),
         Invariant(
-            "A scan sees what other reads see, and finds damage before its first row",
+            "A long read keeps its snapshot, and verifies every page that it reads",
             (
-                "test_a_scan_sees_what_others_see",
-                "test_damage_is_found_before_the_first_row_is_told",
+                "test_a_scan_keeps_its_snapshot_while_others_write_and_save",
+                "test_damage_between_two_scans_is_found_by_the_second",
             ),
         ),
         Invariant(

@@ -1,7 +1,8 @@
-"""Queries that read much: SQLite reads the file by itself, and all of it was checked before."""
+"""Reads of a large part of a database: their snapshot, and the checksums of their pages."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -12,21 +13,17 @@ import pytest
 
 from dqlite_py.errors import DamagedPage, ReadersBusy, ReadInterrupted
 from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.readers import Scan
-from dqlite_py.vfs import direct
-from dqlite_py.vfs.direct import CHECKED_S, LOOK_S
-from tests.kit.replicated import HandClock, create, execute, statement
+from tests.kit.replicated import create, execute, statement
 
 ROWS = 400
 ALL = statement("SELECT id, v FROM t ORDER BY id")
-FIRST = statement("SELECT id FROM t ORDER BY id LIMIT 1")
 LARGE = 1 << 30
 LAST = statement("INSERT INTO t VALUES(?, 'the last row')", [LARGE])
 
 
 @pytest.fixture
 def database(tmp_path: Path) -> Iterator[Database]:
-    made = create(tmp_path, "one", reads_directly=True)
+    made = create(tmp_path, "one", reader_cache_kib=64)
     execute(made, statement("CREATE TABLE t(id INTEGER PRIMARY KEY, v BLOB)"))
     write(made, Random(1), ROWS)
     execute(made, LAST)
@@ -48,20 +45,6 @@ def write(database: Database, random: Random, rows: int) -> None:
     database.set_committed(database.position())
 
 
-def filled(folder: Path, clock: HandClock) -> Database:
-    """Return a database whose looks at the file count for a while."""
-    made = create(folder, "one")
-    made.close()
-    database = Database(made.path, page_size=made.page_size, clock=clock, reads_directly=True)
-    database.open_sql(readers=1)
-    execute(database, statement("CREATE TABLE t(id INTEGER PRIMARY KEY, v BLOB)"))
-    write(database, Random(1), ROWS)
-    execute(database, LAST)
-    database.set_committed(database.position())
-    save(database)
-    return database
-
-
 def save(database: Database) -> None:
     assert database.checkpoint().complete
     assert database.restart_wal()
@@ -77,18 +60,6 @@ def damage(database: Database) -> int:
     return at // database.page_size + 1
 
 
-def test_a_scan_sees_what_others_see(database: Database) -> None:
-    random = Random(2)
-    for _ in range(30):
-        write(database, random, random.randrange(1, 40))
-        if random.random() < 0.3:
-            database.checkpoint()
-        if random.random() < 0.3:
-            database.restart_wal()
-        assert database.read(Scan(ALL, LARGE)) == database.read(ALL)
-    assert database.integrity_check() == []
-
-
 def test_a_scan_keeps_its_snapshot_while_others_write_and_save(database: Database) -> None:
     before = database.read(ALL)
 
@@ -99,79 +70,29 @@ def test_a_scan_keeps_its_snapshot_while_others_write_and_save(database: Databas
         assert not database.checkpoint().complete, "the file is being read"
         return [*found, *rows]
 
-    assert database.read(Scan(scan, LARGE)) == before
+    assert database.read(scan) == before
     save(database)
-    assert database.read(Scan(ALL, LARGE)) == database.read(ALL) != before
+    assert database.read(ALL) != before
 
 
-def test_damage_is_found_before_the_first_row_is_told(database: Database) -> None:
+def test_damage_between_two_scans_is_found_by_the_second(database: Database) -> None:
+    assert database.read(ALL)[-1] == (LARGE, "the last row")
     page = damage(database)
-    with pytest.raises(DamagedPage) as found:
-        database.read(Scan(FIRST, LARGE))
-    assert found.value.page == page
+    with pytest.raises(DamagedPage) as raised:
+        database.read(ALL)
+    assert raised.value.page == page
 
 
-def test_to_look_at_the_whole_file_must_pay(database: Database) -> None:
-    damage(database)
-    assert database.read(Scan(FIRST, 1000)) == database.read(FIRST)
-
-
-def test_a_look_counts_for_a_while(tmp_path: Path) -> None:
-    clock = HandClock()
-    database = filled(tmp_path, clock)
-    assert database.read(Scan(FIRST, LARGE))
-    damage(database)
-    assert database.read(Scan(FIRST, 1))
-    clock.time_s += CHECKED_S + 1
-    assert database.read(Scan(FIRST, 1)), "read as others do"
-    with pytest.raises(DamagedPage):
-        database.read(Scan(FIRST, LARGE))
-    database.close()
-
-
-def test_a_large_file_is_looked_at_bit_by_bit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    class Ticking(HandClock):
-        def now_s(self) -> float:
-            self.time_s += LOOK_S / 20
-            return self.time_s
-
-    monkeypatch.setattr(direct, "_PIECE_BYTES", 4096)
-    database = filled(tmp_path, Ticking())
-    damage(database)
-    expected = database.read(FIRST)
-    seen: list[Any] = []
-    with pytest.raises(DamagedPage):
-        seen.extend(database.read(Scan(FIRST, LARGE)) for _ in range(1000))
-    assert seen == [expected] * len(seen)
-    assert len(seen) > 5, "each looks for a moment"
-    database.close()
-
-
-def test_damage_of_a_page_that_a_checkpoint_will_write_holds_no_scan_up(database: Database) -> None:
-    execute(database, statement("UPDATE t SET v = v || '!' WHERE id = (SELECT MAX(id) FROM t)"))
+def test_pages_that_are_cut_off_the_open_file_are_not_read_as_zeros(database: Database) -> None:
+    value = Random(4).randbytes(1 << 20)
+    execute(database, statement("INSERT INTO t VALUES(-1, ?)", [value]))
     database.set_committed(database.position())
-    damage(database)
-    assert database.read(Scan(FIRST, LARGE)) == database.read(FIRST)
-
-
-def test_a_scan_is_sure_of_all_its_pages_though_the_database_has_shrunk(tmp_path: Path) -> None:
-    clock = HandClock()
-    database = filled(tmp_path, clock)
-
-    def look_again(session: apsw.Connection) -> None:
-        execute(database, statement("DELETE FROM t"))
-        execute(database, statement("PRAGMA incremental_vacuum"))
-        damage(database)
-        look = database._sql().readers._look
-        assert look is not None
-        clock.time_s += CHECKED_S + 1
-        look.take(session, bool)
-
+    save(database)
+    os.truncate(database.path, database.size_bytes - database.page_size)
     with pytest.raises(DamagedPage):
-        database.read(Scan(look_again, LARGE))
-    database.close()
+        database.read(statement("SELECT v FROM t WHERE id = -1"))
+    with pytest.raises(DamagedPage):
+        database.copy_image(lambda _chunk: None, 1 << 16)
 
 
 def test_nobody_closes_the_file_under_a_scan(database: Database) -> None:
@@ -183,4 +104,4 @@ def test_nobody_closes_the_file_under_a_scan(database: Database) -> None:
         return list(rows)
 
     with pytest.raises(ReadInterrupted):
-        database.read(Scan(scan, LARGE))
+        database.read(scan)
