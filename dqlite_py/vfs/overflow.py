@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from array import array
+
+from dqlite_py.crc32 import crc32
 from dqlite_py.errors import DiskFailed
 from dqlite_py.seams import Disk, DiskFile
 
@@ -19,44 +22,54 @@ class Overflow:
     system has not written yet, a second for a gigabyte.
 
     The files have no names while they are in use, so the system removes them, whatever happens.
+
+    Each page has a checksum in memory. Without it a checkpoint would copy a page that was damaged
+    here, or lost by a failed sync, into the database file and give it a valid checksum.
     """
 
     def __init__(self, disk: Disk, path: str) -> None:
         self._disk = disk
         self._path = path
         self._pieces: dict[int, DiskFile] = {}
+        self._checksums: dict[int, array[int]] = {}  # of the pages in each file
         self._unsynced_bytes = 0
 
-    def write(self, data: bytes, offset: int) -> None:
-        """Put pages at ``offset``. Raises OSError."""
+    def write(self, data: bytes, offset: int, page_size: int) -> None:
+        """Put whole pages at ``offset``. Raises OSError."""
         while data:
             number, at = divmod(offset, PIECE_BYTES)
             here, data = data[: PIECE_BYTES - at], data[PIECE_BYTES - at :]
-            file = self._pieces.get(number) or self._begin(number)
+            file = self._pieces.get(number) or self._begin(number, page_size)
             file.pwrite(here, at)
+            checksums, view = self._checksums[number], memoryview(here)
+            for start in range(0, len(here), page_size):
+                checksums[(at + start) // page_size] = crc32(view[start : start + page_size])
             offset += len(here)
             self._unsynced_bytes += len(here)
             if self._unsynced_bytes >= _UNSYNCED_BYTES_MAX or data:
                 self._unsynced_bytes = 0
                 file.fdatasync()
 
-    def _begin(self, number: int) -> DiskFile:
+    def _begin(self, number: int, page_size: int) -> DiskFile:
         if self._disk.exists(self._path):  # from between the next two lines
             self._disk.unlink(self._path)
+        self._checksums[number] = array("I", [0]) * (PIECE_BYTES // page_size)
         file = self._pieces[number] = self._disk.open(self._path, create=True)
         self._disk.unlink(self._path)
         return file
 
     def read(self, length: int, offset: int) -> bytes:
-        """Return one page that was written. Raises DiskFailed."""
+        """Return one page that was written. Raises DiskFailed, also if the page is damaged."""
         number, at = divmod(offset, PIECE_BYTES)
-        file = self._pieces.get(number)
+        file, checksums = self._pieces.get(number), self._checksums.get(number)
         try:
             data = b"" if file is None else file.pread(length, at)
         except OSError as error:
             raise self.failure(error) from error
-        if len(data) != length:
+        if len(data) != length or checksums is None:
             raise DiskFailed(path=self._path, detail=f"{len(data)} of {length} bytes at {offset}")
+        if crc32(data) != checksums[at // length]:
+            raise DiskFailed(path=self._path, detail=f"the page at {offset} has a wrong checksum")
         return data
 
     def failure(self, error: OSError) -> DiskFailed:
@@ -68,3 +81,4 @@ class Overflow:
         for number in list(self._pieces):
             if offset is None or number < offset // PIECE_BYTES:
                 self._pieces.pop(number).close()
+                del self._checksums[number]

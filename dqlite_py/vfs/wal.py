@@ -225,7 +225,8 @@ class VirtualWal:
             try:
                 at = self._overflow_start + len(self.images) + kept
                 blank = bytes(self.page_size)
-                self._overflow.write(b"".join([one or blank for one in rest]), at * self.page_size)
+                pages = b"".join([one or blank for one in rest])
+                self._overflow.write(pages, at * self.page_size, self.page_size)
             except OSError as error:
                 raise self._overflow.failure(error) from error
         self.numbers += numbers
@@ -280,8 +281,9 @@ class VirtualWal:
     def _put_aside(self, frame: int, data: bytes) -> None:
         """Write a page into the overflow; a disk without room ends the transaction, no more."""
         assert self._overflow is not None
+        offset = (self._overflow_start + frame) * self.page_size
         try:
-            self._overflow.write(data, (self._overflow_start + frame) * self.page_size)
+            self._overflow.write(data, offset, self.page_size)
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise self._overflow.failure(error) from error

@@ -224,7 +224,7 @@ def test_a_failing_disk_is_no_full_one(tmp_path: Path) -> None:
 def test_what_can_not_be_read_back_is_an_error_of_the_disk() -> None:
     disk = SimulatedDisk(Random(0))
     overflow = Overflow(disk, "/overflow")
-    overflow.write(bytes(4096), 0)
+    overflow.write(bytes(4096), 0, 4096)
     with pytest.raises(DiskFailed, match="0 of 4096 bytes at 4096"):
         overflow.read(4096, 4096)
     disk.fault = lambda operation, _path: OSError(5, "I/O") if operation == "pread" else None
@@ -260,6 +260,6 @@ def test_it_is_synced_while_it_grows(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(OsFile, "fdatasync", lambda file: synced.append(file))
     overflow = Overflow(OsDisk(), str(tmp_path / "overflow"))
     for number in range(5 * 16):
-        overflow.write(bytes(64 << 10), number * (64 << 10))
+        overflow.write(bytes(64 << 10), number * (64 << 10), 4096)
     assert len(synced) == 2
     overflow.clear()
