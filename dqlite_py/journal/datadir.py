@@ -52,9 +52,10 @@ class DataDir:
         """Create ``path`` if needed (mode 0700), lock it and read its identity.
 
         ``identity`` is ``None`` in a directory that belongs to no cluster yet; databases without
-        one are a member's that lost it. Nothing in an existing directory is changed. Raises
-        DataDirInUse when a running server holds it, StartRefused when ``cluster_id`` is given and
-        the directory belongs to another cluster, NewerFormat, CorruptFile, DiskFailed.
+        one are a member's that lost it. Nothing in an existing directory is changed, and the names
+        in it are durable on return. Raises DataDirInUse when a running server holds it,
+        StartRefused when ``cluster_id`` is given and the directory belongs to another cluster,
+        NewerFormat, CorruptFile, DiskFailed.
         """
         try:
             disk.mkdir(path)
@@ -74,6 +75,7 @@ class DataDir:
                 directory._require_own_log()
             elif cluster_id is not None:
                 directory._require_cluster(directory.identity.cluster_id, cluster_id)
+            directory._sync_names()
         except Exception:
             release()
             raise
@@ -203,6 +205,20 @@ class DataDir:
                 self._disk.sync_dir(self.path)
         except OSError as error:
             raise DiskFailed(path=path, detail=str(error)) from error
+
+    def _sync_names(self) -> None:
+        """Sync the directories in which the previous process may have left an unsynced rename.
+
+        The content of a small file is always synced before the file gets its name. But a process
+        that stopped after the rename leaves a manifest, identity or token that the next one acts
+        on, and that a power cut would take back.
+        """
+        try:
+            for folder in (self.path, self.databases_path, self.pki_path):
+                if self._disk.exists(folder):
+                    self._disk.sync_dir(folder)
+        except OSError as error:
+            raise DiskFailed(path=self.path, detail=str(error)) from error
 
     def _load_identity(self) -> Identity | None:
         document = self.load_document(IDENTITY_FILE)

@@ -2,6 +2,10 @@
 
 Only the last batch of the newest segment can be torn, because every batch is synced before the
 next one is written; so finding any later batch proves that a damaged one was durable.
+
+For the same reason only that batch and the space behind it can differ between the page cache and
+the disk, which happens when the previous process was killed or its last sync failed. Recovery
+writes them again, because after a failed sync Linux considers the pages clean.
 """
 
 from __future__ import annotations
@@ -29,6 +33,7 @@ _SEGMENT_SUFFIX: Final = ".seg"
 SPARE_SUFFIX: Final = ".tmp"  # of a segment made ready ahead of its use
 _MAGIC_BYTES: Final = BATCH_MAGIC.to_bytes(4, "little")
 _BATCH_HEADER_BYTES: Final = 24
+_WRITE_BYTES: Final = 64 << 10
 
 
 @dataclass(slots=True)
@@ -60,8 +65,9 @@ def segment_path(directory: str, sequence: int) -> str:
 def recover(disk: Disk, directory: str) -> Recovered | None:
     """Read the log in ``directory``; ``None`` if it holds no segment.
 
-    Removes unfinished files and erases a torn tail; durable on return. Raises CorruptFile when
-    something durable is damaged or missing (nothing is changed then), NewerFormat, OSError.
+    Removes unfinished files and erases a torn tail. Everything that was read is durable on return.
+    Raises CorruptFile when something durable is damaged or missing (nothing is changed then),
+    NewerFormat, OSError.
     """
     names = disk.listdir(directory)
     headers = [_read_header(disk, directory, name) for name in names if _is_segment(name)]
@@ -69,6 +75,8 @@ def recover(disk: Disk, directory: str) -> Recovered | None:
     live = headers[start:]
     _require_contiguous(directory, live)
     found = _scan(disk, directory, live) if live else None
+    if start:
+        disk.sync_dir(directory)  # the segment that voids the others must outlast their removal
     for name in names:
         if name.endswith(SPARE_SUFFIX):
             disk.unlink(f"{directory}/{name}")
@@ -125,7 +133,7 @@ def _scan_segment(state: Recovered, segment: Segment, following: SegmentHeader |
     """Take in every batch of ``segment``; only the newest may end in a torn one."""
     path, header = segment.path, segment.header
     data = segment.file.pread(header.length, 0)
-    at, newest = _read_batches(state, segment, data)
+    last_batch, at, newest = _read_batches(state, segment, data)
     used = len(data.rstrip(b"\0"))
     if at == DATA_START:
         # The first batch is durable before the file gets its name.
@@ -136,17 +144,30 @@ def _scan_segment(state: Recovered, segment: Segment, following: SegmentHeader |
         state.end = at
         if used > at:
             judge_tail(path, data, seed_of(header.sequence), at, used)
-            segment.file.pwrite(bytes(used - at), at)
-            segment.file.fdatasync()
             state.torn_bytes = used - at
+        _rewrite_tail(segment, data, last_batch, at)
     elif at != following.previous_end or used > at:
         raise CorruptFile(path=path, detail=f"damage at {at}, below the sync watermark")
 
 
-def _read_batches(state: Recovered, segment: Segment, data: bytes) -> tuple[int, int]:
-    """Take in valid batches until none follows; return where, and the last entry's index."""
+def _rewrite_tail(segment: Segment, data: bytes, start: int, end: int) -> None:
+    """Write the last batch, ``data[start:end]``, again, zero the rest of the segment, and sync.
+
+    The batch gets the bytes that it has, so a crash in here cannot damage it, and the file does not
+    grow. The zeros cover more than a visible torn tail, because an earlier recovery may have erased
+    one in the page cache only.
+    """
+    length = segment.header.length
+    for at in range(start, length, _WRITE_BYTES):
+        stop = min(at + _WRITE_BYTES, length)
+        segment.file.pwrite(data[at : min(stop, end)].ljust(stop - at, b"\0"), at)
+    segment.file.fdatasync()
+
+
+def _read_batches(state: Recovered, segment: Segment, data: bytes) -> tuple[int, int, int]:
+    """Take in valid batches; return the last one's start and end, and the last entry's index."""
     seed = seed_of(segment.header.sequence)
-    at = DATA_START
+    start = at = DATA_START
     newest = state.index.last
     while (batch := decode_batch(data, seed, at)) is not None:
         if batch.hard_state is not None:
@@ -161,8 +182,8 @@ def _read_batches(state: Recovered, segment: Segment, data: bytes) -> tuple[int,
             state.index.place(segment.header.sequence, placement)
             newest = placement.index
             segment.max_index = max(segment.max_index, newest)
-        at = batch.end
-    return at, newest
+        start, at = at, batch.end
+    return start, at, newest
 
 
 def judge_tail(path: str, data: bytes, seed: int, at: int, used: int) -> None:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import struct
 from array import array
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from dqlite_py.errors import DiskFailed
@@ -51,22 +51,28 @@ class SumsFile:
         the base is in the log, and is not read from the file before it is written again. Raises
         DiskFailed.
         """
-        own = self._read(self._paths[0])
-        if own is None:
+        files = [self._read(path) for path in self._paths]
+        if files == [None, None]:
             return None
-        copy = self._read(self._paths[1]) or b""
-        sums, self.note, end = _content(own, base)
-        whole = own[:end]
-        if sums is None or end < len(own):  # damaged, or a crash has torn the last batch
-            others, note, others_end = _content(copy, base)
-            if others is not None and (sums is None or others_end > end):
-                sums, self.note, whole = others, note, copy[:others_end]
+        own, copy = (data or b"" for data in files)
+        content = _content(own, base)
+        whole = own[: content.end]
+        if content.sums is None or content.end < len(own):  # damaged, or torn by a crash
+            other = _content(copy, base)
+            if other.sums is not None and (content.sums is None or other.end > content.end):
+                content, whole = other, copy[: other.end]
                 self.damage = "taken from their copy"  # a crash leaves that behind, never ahead
-            elif sums is None and others_end < len(copy):  # a crash tears one of the two
+            elif content.sums is None and other.end < len(copy):  # a crash tears one of the two
                 self.damage = "made anew from the pages as they are"
-        if sums is not None:
-            self._mend(whole, own, copy)
-        return sums
+        self.note = content.note
+        if content.sums is not None:
+            self._mend(whole, content.synced_end, own, copy)
+        return content.sums
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether both files durably hold what was last loaded or stored."""
+        return self._end > 0
 
     def _read(self, path: str) -> bytes | None:
         try:
@@ -76,12 +82,18 @@ class SumsFile:
         except OSError as error:
             raise DiskFailed(path=path, detail=str(error)) from error
 
-    def _mend(self, whole: bytes, *found: bytes) -> None:
-        """Make both files alike at once, for the next damage may be in the one that is whole."""
+    def _mend(self, whole: bytes, synced_end: int, *found: bytes) -> None:
+        """Make ``whole`` the durable content of both files, so that either can replace the other.
+
+        Batches behind ``synced_end`` are written again in place: after a failed sync they exist
+        only in the page cache, and every batch appended behind them would be lost with them.
+        """
         try:
             for path, data in zip(self._paths, found, strict=True):
                 if data != whole:
                     replace_file(self._disk, path, whole)
+                elif synced_end < len(whole):
+                    self._append(path, whole[synced_end:], synced_end)
         except OSError:
             return  # a full disk keeps no server from starting; the next checkpoint writes them
         self._end = len(whole)
@@ -127,18 +139,36 @@ class SumsFile:
                 self._disk.unlink(path)
 
 
-def _content(data: bytes, base: BaseIndex) -> tuple[array[int] | None, bytes, int]:
-    """Return sums, if they are of ``base`` or newer, its note, and the last whole batch's end."""
+class _Content(NamedTuple):
+    """The valid batches of one file."""
+
+    sums: array[int] | None  # None unless they are of the base or newer
+    note: bytes  # of the base's last entry
+    end: int  # of the last valid batch
+    synced_end: int  # up to here the file is known to be durable
+
+
+def _content(data: bytes, base: BaseIndex) -> _Content:
+    """Read the batches of a file whose database is at ``base``.
+
+    Two batches are known to be durable, with all before them: the first, which is synced before the
+    file gets its name, and the first one of ``base``, which is synced before that is recorded.
+    """
     if data[: _HEAD.size] != _HEAD.pack(_MAGIC, FORMAT):
-        return None, b"", 0
+        return _Content(None, b"", 0, 0)
     sums, last_frames, base_note, end = array("I"), -1, b"", _HEAD.size
+    first_end = base_end = 0
     while batch := _batch_at(data, end):
-        of_batch, page_count, body, end = batch
+        index, of_batch, page_count, body, end = batch
         last_frames = max(last_frames, of_batch)  # who learned a page may know an older one
         note = _take(sums, page_count, body)
         if of_batch == base.last_frames:
             base_note = note
-    return (sums if last_frames >= base.last_frames else None), base_note, end
+        first_end = first_end or end
+        if index == base.index:
+            base_end = base_end or end
+    is_current = last_frames >= base.last_frames
+    return _Content(sums if is_current else None, base_note, end, base_end or first_end)
 
 
 def _batch(offset: int, base: BaseIndex, page_count: int, body: bytes) -> bytes:
@@ -146,12 +176,12 @@ def _batch(offset: int, base: BaseIndex, page_count: int, body: bytes) -> bytes:
     return lead + _CRC.pack(crc32(body, crc32(lead, offset))) + body
 
 
-def _batch_at(data: bytes, offset: int) -> tuple[int, int, memoryview, int] | None:
-    """Return last entry, pages in the file, body and end of the batch there, if it is whole."""
+def _batch_at(data: bytes, offset: int) -> tuple[int, int, int, memoryview, int] | None:
+    """Return base index, last entry, page count, body and end of the batch there, if valid."""
     start = offset + _BATCH.size + _CRC.size
     if len(data) < start:
         return None
-    magic, length, _, last_frames, page_count = _BATCH.unpack_from(data, offset)
+    magic, length, index, last_frames, page_count = _BATCH.unpack_from(data, offset)
     view = memoryview(data)
     body = view[start : start + length]
     if magic != _BATCH_MAGIC or len(body) != length:
@@ -159,7 +189,7 @@ def _batch_at(data: bytes, offset: int) -> tuple[int, int, memoryview, int] | No
     (found,) = _CRC.unpack_from(data, offset + _BATCH.size)
     if found != crc32(body, crc32(view[offset : offset + _BATCH.size], offset)):
         return None
-    return last_frames, page_count, body, start + length
+    return index, last_frames, page_count, body, start + length
 
 
 def _runs(sums: array[int], numbers: list[int]) -> Iterator[bytes]:

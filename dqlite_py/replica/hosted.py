@@ -31,6 +31,7 @@ from dqlite_py.replica.catalog import DatabaseRecord
 from dqlite_py.replica.contract import DatabaseStatus, Machine, Session
 from dqlite_py.replica.entries import FramesEntry
 from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.owned_tasks import FailStopWorker
 from dqlite_py.replica.read_turns import Attempts, ReadTurns
 from dqlite_py.replica.unfinished import ReceivedParts
 from dqlite_py.seams import Worker, Workers
@@ -131,7 +132,7 @@ class HostedDatabase:
         self._waking: asyncio.Future[None] | None = None
         self._freeing: asyncio.Future[bool] | None = None  # behind a batch that is executing
         self.writer: Worker = workers.serial(f"{record.name}-writer")
-        self.checkpointer: Worker = workers.serial(f"{record.name}-checkpoint")
+        self.checkpointer: Worker = FailStopWorker(workers.serial(f"{record.name}-checkpoint"))
         self._readers = [
             workers.serial(f"{record.name}-reader-{n}") for n in range(limits.reader_threads)
         ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
 from dqlite_py.errors import CorruptFile, DiskFailed, Fatal
@@ -105,6 +106,40 @@ class FileWorker:
                 raise DiskFailed(path=path, detail=str(error)) from error
 
         return guarded
+
+    def close(self) -> None:
+        """Refuse further jobs; see ``Worker.close``."""
+        self._worker.close()
+
+
+class FailStopWorker:
+    """A ``Worker`` that runs no further disk job once one has raised DiskFailed.
+
+    A job outlives a caller that is cancelled, so its error may reach no one. A later job must not
+    build on what the failed one wrote: after a failed sync, the next sync succeeds without writing
+    the lost pages. Later jobs therefore raise the first error, which stops the replica.
+    """
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+        self._failure: DiskFailed | None = None
+
+    def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
+        """Queue ``job``; see ``Worker.run``."""
+        return self._worker.run(partial(self._run, job))
+
+    def run_short(self, job: Callable[[], T]) -> asyncio.Future[T]:
+        """Run or queue a job that does not use the disk, even after a failure."""
+        return self._worker.run_short(job)
+
+    def _run(self, job: Callable[[], T]) -> T:
+        if self._failure is not None:
+            raise self._failure
+        try:
+            return job()
+        except DiskFailed as error:
+            self._failure = error
+            raise
 
     def close(self) -> None:
         """Refuse further jobs; see ``Worker.close``."""

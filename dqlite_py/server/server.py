@@ -88,7 +88,8 @@ async def _build_and_run(
     limits = _replica_limits(config, host.direct_readers)
     try:
         settings = _replica_settings(config, membership, limits)
-        parts = await assemble(membership.datadir, machine, world, settings)
+        with log_time_kept(membership.datadir.raft_path):
+            parts = await assemble(membership.datadir, machine, world, settings)
         if membership.token.former is not None:
             parts.transport.accept_too(membership.token.former.key)
         replica = Replica(parts)

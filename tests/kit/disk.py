@@ -7,6 +7,11 @@ A file system may do less harm than that: ext4 writes its names in the order the
 an unsynced file comes back empty or as far as its pages happened to be written. It may not do more,
 and no other order is promised to a program that does not sync. So a file that was removed again
 before any sync may be back, and then its bytes are as uncertain as any that were not synced.
+
+A failed ``fdatasync`` behaves as on Linux: it writes some of the dirty sectors and marks all of
+them clean. Reads return the new bytes from the page cache, later syncs succeed without writing
+them, and they revert at a power cut or when they are evicted. A failed directory sync leaves its
+changes pending, because journaling file systems never drop them and then accept more writes.
 """
 
 from __future__ import annotations
@@ -28,6 +33,7 @@ class _Inode:
         self.current = bytearray()
         self.durable = bytearray()
         self.dirty: set[int] = set()
+        self.cached_only: set[int] = set()  # clean sectors that a failed sync did not write
 
     def write(self, data: bytes, offset: int) -> None:
         end = offset + len(data)
@@ -49,6 +55,25 @@ class _Inode:
         self._settle(self.dirty, len(self.current))
         self.dirty.clear()
 
+    def fail_sync(self, random: Random) -> int:
+        """Write some dirty sectors and mark all of them clean; return how many were not written."""
+        share = random.choice((0.0, 0.5, 0.9))
+        written = {sector for sector in sorted(self.dirty) if random.random() < share}
+        self._settle(written, len(self.current))
+        dropped = self.dirty - written
+        self.cached_only |= dropped
+        self.dirty.clear()
+        return len(dropped)
+
+    def evict(self, random: Random, share: float) -> None:
+        """Replace ``share`` of the sectors that exist only in the cache with the disk's bytes."""
+        for sector in sorted(self.cached_only):
+            if random.random() < share:
+                self.cached_only.remove(sector)
+                start = sector * SECTOR_BYTES
+                end = min(start + SECTOR_BYTES, len(self.current))
+                self.current[start:end] = self.durable[start:end].ljust(end - start, b"\0")
+
     def crash(self, random: Random) -> int:
         """Let each unsynced sector, and the length, be old or new; return how many stay old."""
         share = random.choice((0.0, 0.2, 0.5, 0.8, 1.0))
@@ -56,13 +81,17 @@ class _Inode:
         length = random.choice((len(self.current), len(self.durable)))
         self._settle(kept, length)
         self.current = bytearray(self.durable)
-        lost = len(self.dirty) - len(kept)
+        lost = len(self.dirty) - len(kept) + len(self.cached_only)
+        self.cached_only.clear()
         self.dirty.clear()
         return lost
 
     def _touch(self, start: int, end: int) -> None:
         if end > start:
-            self.dirty.update(range(start // SECTOR_BYTES, (end - 1) // SECTOR_BYTES + 1))
+            sectors = range(start // SECTOR_BYTES, (end - 1) // SECTOR_BYTES + 1)
+            self.dirty.update(sectors)
+            if self.cached_only:
+                self.cached_only.difference_update(sectors)
 
     def _settle(self, sectors: set[int], length: int) -> None:
         if len(self.durable) > length:
@@ -99,7 +128,11 @@ class SimulatedFile:
         self._inode.write(data, offset)
 
     def fdatasync(self) -> None:
-        self._enter("fdatasync")
+        try:
+            self._enter("fdatasync")
+        except OSError:
+            self._disk.fail_sync(self._inode)
+            raise
         self._inode.sync()
 
     def truncate(self, length: int) -> None:
@@ -133,6 +166,7 @@ class SimulatedDisk:
         self._dead = False
         self.crashes = 0
         self.lost_sectors = 0  # unsynced ones that crashes took back
+        self.dropped_sectors = 0  # marked clean by failed syncs without being written
         self.changes = 0
         self.cut_power_at: int | None = None
         self.fault: Callable[[str, str], OSError | None] | None = None
@@ -168,6 +202,15 @@ class SimulatedDisk:
         self._dead = False
         self.cut_power_at = None
         self.crashes += 1
+
+    def evict(self, share: float = 1.0) -> None:
+        """Drop ``share`` of the page cache, losing the sectors that failed syncs left there."""
+        for _, inode in sorted(self._names.items()):
+            inode.evict(self._random, share)
+
+    def fail_sync(self, inode: _Inode) -> None:
+        """Apply the effect of a failed ``fdatasync`` to one file."""
+        self.dropped_sectors += inode.fail_sync(self._random)
 
     def flip(self, path: str, offset: int, mask: int = 1) -> None:
         """Damage one byte on the platter."""
