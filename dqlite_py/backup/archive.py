@@ -95,6 +95,7 @@ class Source:
     path: str
     quota_bytes: int = 0  # 0: no limit of its own
     creation_index: int = 0  # of the entry that made it, by which changes are recorded
+    sha256: bytes = b""  # of the file as it was written, if that is known
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,7 +331,7 @@ def pieces(origin: Origin, databases: Sequence[Source]) -> Iterator[bytes]:
     """Yield the bytes of a snapshot, in pieces of about a megabyte at most.
 
     Nothing of it is kept in memory, so it may go to anybody at any pace. Raises SnapshotRefused
-    for a file that can not be read, or is no such database.
+    for a file that cannot be read, is damaged, or is no such database.
     """
     ordered = sorted(databases, key=lambda one: (one.name != PRIMARY, one.name))
     if not ordered or ordered[0].name != PRIMARY:
@@ -349,6 +350,11 @@ def pieces(origin: Origin, databases: Sequence[Source]) -> Iterator[bytes]:
                         digest.update(chunk)
                         packed.write(chunk)
                         yield drain.take()
+            if one.sha256 not in (b"", digest.digest()):
+                raise SnapshotRefused(
+                    reason=f"the temporary copy {one.path} was damaged on the server's disk: "
+                    "retry, and check that disk"
+                )
             saved.append(replace(described, sha256=digest.hexdigest()))
         manifest = Manifest(origin, *_revisions(ordered[0].path), tuple(saved))
         text = manifest.to_json().encode()

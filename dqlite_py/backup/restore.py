@@ -31,9 +31,11 @@ from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica.catalog import PRIMARY, DatabaseRecord
 from dqlite_py.seams import Disk
 from dqlite_py.vfs.genesis import HEADER_BYTES, page_size_of
+from dqlite_py.vfs.sums import ImageSums
 
 RESTORED: Final = b"restored"  # nobody follows its changes from before: they are not missed
 STAGE: Final = "restoring"  # the folder in which databases wait
+_CHUNK_BYTES: Final = 1 << 20
 UNFINISHED_SUFFIX: Final = ".restoring"  # of a data directory that is being made
 # The new log goes on far behind the old one: whoever still has a version of an SQL database from
 # there, a version being made of an index, must not meet the same one with other content.
@@ -100,7 +102,8 @@ def stage(
             for record in records:
                 path = f"{folder}/{record.file_name}"
                 base = BaseIndex(index=index, last_frames=index, note=RESTORED)
-                SumsFile(disk, f"{path}.sums").store(base, array("I"), ())
+                sums = _page_sums(f"{path}.sqlite", record.page_size, tick)
+                SumsFile(disk, f"{path}.sums").store(base, sums, ())
                 base_index.store(disk, f"{path}.base", base)
             disk.sync_dir(folder)
         except BaseException:
@@ -132,6 +135,16 @@ def _unpack(
         page_size = page_size_of(file.read(HEADER_BYTES))
     assert page_size, "it was looked at while it was unpacked"
     return replace(record, page_size=page_size)
+
+
+def _page_sums(path: str, page_size: int, tick: Callable[[], None]) -> array[int]:
+    """Return the checksums of a database file, so that it is protected from the first read on."""
+    image = ImageSums(page_size)
+    with open(path, "rb") as file:
+        while chunk := file.read(_CHUNK_BYTES):
+            tick()
+            image.add(chunk)
+    return image.sums
 
 
 def _make_new(path: str, revisions: Revisions) -> None:

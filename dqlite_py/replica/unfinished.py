@@ -6,12 +6,14 @@ A snapshot may stand between the parts, and the log of who gets it begins there.
 from __future__ import annotations
 
 import struct
+from array import array
 from typing import Final
 
 from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.replica.catalog import DatabaseRecord
 from dqlite_py.seams import Disk
+from dqlite_py.vfs.sums import DamagedPageError, PageSums
 
 SUFFIX: Final = "+parts"  # no database's name has a plus in it
 _HEAD: Final = struct.Struct(">QI")  # index in the log, length
@@ -25,8 +27,16 @@ def parts_record(record: DatabaseRecord) -> DatabaseRecord:
 class ReceivedParts:
     """Parts that came with a snapshot, because the log begins behind them."""
 
-    def __init__(self, disk: Disk, path: str) -> None:
-        """Find them in the file at ``path``. Raises CorruptFile or DiskFailed."""
+    def __init__(
+        self, disk: Disk, path: str, page_size: int = 4096, sums: array[int] | None = None
+    ) -> None:
+        """Find them in the file at ``path``. Raises CorruptFile or DiskFailed.
+
+        ``sums`` has a checksum for every ``page_size`` bytes of the file, unless an earlier release
+        received it.
+        """
+        self._page_size = page_size
+        self._sums = PageSums(page_size, sums)
         self._disk = disk
         self._path = path
         self._places: dict[int, tuple[int, int]] = {}
@@ -47,14 +57,20 @@ class ReceivedParts:
         return None if place is None else self._read(place[1], place[0])
 
     def _read(self, length: int, offset: int) -> bytes:
+        skipped = offset % self._page_size
+        whole_bytes = skipped + length + -(skipped + length) % self._page_size
         try:
             file = self._disk.open(self._path)
             try:
-                data = file.pread(length, offset)
+                pages = file.pread(whole_bytes, offset - skipped)
             finally:
                 file.close()
+            self._sums.check(pages, offset - skipped, whole_bytes)
         except OSError as error:
             raise DiskFailed(path=self._path, detail=str(error)) from error
+        except DamagedPageError as error:
+            raise CorruptFile(path=self._path, detail=str(error)) from error
+        data = pages[skipped : skipped + length]
         if data and len(data) != length:
             raise CorruptFile(path=self._path, detail=f"it ends within a part, at {offset}")
         return data
