@@ -165,6 +165,7 @@ class Connection(_message.Message):
     LAST_INSERT_ROWID_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     TOTAL_CHANGES_FIELD_NUMBER: _builtins.int
+    QUALIFY_COLUMNS_FIELD_NUMBER: _builtins.int
     foreign_keys: _builtins.bool
     """The PRAGMAs of these names. Without the first one, foreign keys hold if the database was made by a
     version that always enforced them.
@@ -176,6 +177,10 @@ class Connection(_message.Message):
     """What the functions of these names answer, until statements of the request change that."""
     changes: _builtins.int
     total_changes: _builtins.int
+    qualify_columns: _builtins.bool
+    """Result columns that come from a table are named `table.column`. Servers that do not accept
+    TransactRequest.batch ignore this field.
+    """
     def __init__(
         self,
         *,
@@ -186,10 +191,11 @@ class Connection(_message.Message):
         last_insert_rowid: _builtins.int = ...,
         changes: _builtins.int = ...,
         total_changes: _builtins.int = ...,
+        qualify_columns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_foreign_keys", b"_foreign_keys", "foreign_keys", b"foreign_keys"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_foreign_keys", b"_foreign_keys", "changes", b"changes", "foreign_keys", b"foreign_keys", "ignore_check_constraints", b"ignore_check_constraints", "last_insert_rowid", b"last_insert_rowid", "legacy_alter_table", b"legacy_alter_table", "recursive_triggers", b"recursive_triggers", "total_changes", b"total_changes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_foreign_keys", b"_foreign_keys", "changes", b"changes", "foreign_keys", b"foreign_keys", "ignore_check_constraints", b"ignore_check_constraints", "last_insert_rowid", b"last_insert_rowid", "legacy_alter_table", b"legacy_alter_table", "qualify_columns", b"qualify_columns", "recursive_triggers", b"recursive_triggers", "total_changes", b"total_changes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__foreign_keys: _TypeAlias = _typing.Literal["foreign_keys"]  # noqa: Y015
     _WhichOneofArgType__foreign_keys: _TypeAlias = _typing.Literal["_foreign_keys", b"_foreign_keys"]  # noqa: Y015
@@ -635,6 +641,29 @@ class TransactRequest(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
+    class Batch(_message.Message):
+        """Runs statements in order. The server stops at the first error, or once the results are large; the
+        number of `results` in the response shows how far it got. An older leader runs nothing and
+        responds with SQLITE_MISUSE, leaving the transaction open.
+        """
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        STATEMENTS_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def statements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Statement]: ...
+        def __init__(
+            self,
+            *,
+            statements: _abc.Iterable[Global___Statement] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["statements", b"statements"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class Commit(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -696,6 +725,7 @@ class TransactRequest(_message.Message):
     COMMIT_FIELD_NUMBER: _builtins.int
     ROLLBACK_FIELD_NUMBER: _builtins.int
     WRITE_BLOB_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
     CONNECTION_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
@@ -711,6 +741,8 @@ class TransactRequest(_message.Message):
     @_builtins.property
     def write_blob(self) -> Global___TransactRequest.WriteBlob: ...
     @_builtins.property
+    def batch(self) -> Global___TransactRequest.Batch: ...
+    @_builtins.property
     def connection(self) -> Global___Connection:
         """Of the client's connection, if its PRAGMAs have changed since the transaction began."""
 
@@ -722,14 +754,15 @@ class TransactRequest(_message.Message):
         commit: Global___TransactRequest.Commit | None = ...,
         rollback: Global___TransactRequest.Rollback | None = ...,
         write_blob: Global___TransactRequest.WriteBlob | None = ...,
+        batch: Global___TransactRequest.Batch | None = ...,
         connection: Global___Connection | None = ...,
         sequence: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "request", b"request", "rollback", b"rollback", "write_blob", b"write_blob"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "request", b"request", "rollback", b"rollback", "write_blob", b"write_blob"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "request", b"request", "rollback", b"rollback", "sequence", b"sequence", "write_blob", b"write_blob"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "commit", b"commit", "connection", b"connection", "execute", b"execute", "request", b"request", "rollback", b"rollback", "sequence", b"sequence", "write_blob", b"write_blob"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["begin", "execute", "commit", "rollback", "write_blob"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["begin", "execute", "commit", "rollback", "write_blob", "batch"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -747,6 +780,7 @@ class TransactResponse(_message.Message):
     OPEN_FIELD_NUMBER: _builtins.int
     READS_HOLD_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """After `begin` and `commit`: of the database."""
     open: _builtins.bool
@@ -759,6 +793,10 @@ class TransactResponse(_message.Message):
     def result(self) -> Global___Result: ...
     @_builtins.property
     def error(self) -> Global___StatementError: ...
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___Result]:
+        """After `batch`: one for each statement that succeeded. `error` belongs to the statement after them."""
+
     def __init__(
         self,
         *,
@@ -768,10 +806,11 @@ class TransactResponse(_message.Message):
         open: _builtins.bool = ...,
         reads_hold: _builtins.bool = ...,
         sequence: _builtins.int = ...,
+        results: _abc.Iterable[Global___Result] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "sequence", b"sequence", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "open", b"open", "reads_hold", b"reads_hold", "result", b"result", "results", b"results", "sequence", b"sequence", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1000,15 +1039,19 @@ class BackupRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DATABASE_FIELD_NUMBER: _builtins.int
+    LOCAL_FIELD_NUMBER: _builtins.int
     database: _builtins.str
+    local: _builtins.bool
+    """Copy what this member has applied, without contacting the leader. The copy may be stale."""
     def __init__(
         self,
         *,
         database: _builtins.str = ...,
+        local: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "local", b"local"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
