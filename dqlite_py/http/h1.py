@@ -15,6 +15,7 @@ from dqlite_py.http.connections import address_of, common_name
 from dqlite_py.http.h1_limits import Http1Limits as Http1Limits
 from dqlite_py.http.web import (
     SLOW_BODY,
+    UNBUFFERED,
     BodyTooLarge,
     BodyUnusable,
     Patience,
@@ -616,6 +617,8 @@ class Exchange:
         fields = [*headers, ("date", formatdate(usegmt=True))]
         if body_bytes is not None:
             fields.append(("content-length", str(body_bytes)))
+        else:
+            fields.append(UNBUFFERED)
         # A client that waits to be told to send its body is not told any more: it may send it
         # or not, so the next request could not be told from the body.
         if self._connection.they_are_waiting_for_100_continue:

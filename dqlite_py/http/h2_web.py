@@ -15,6 +15,7 @@ from dqlite_py.http.h2.sender import Stream
 from dqlite_py.http.owner import TaskOwner
 from dqlite_py.http.web import (
     SLOW_BODY,
+    UNBUFFERED,
     BodyTooLarge,
     BodyUnusable,
     Patience,
@@ -113,6 +114,8 @@ class H2WebCall:
         """Send status and headers."""
         assert not self._started
         self._started = self._patience.endless = True
+        if body_bytes is None:
+            headers = [*headers, UNBUFFERED]
         fields = [(b":status", b"%d" % status)]
         fields += [(name.encode("ascii"), value.encode("latin-1")) for name, value in headers]
         if body_bytes is not None:

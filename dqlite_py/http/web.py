@@ -17,6 +17,8 @@ T = TypeVar("T")
 
 SLOW_BODY = 408
 TOO_MUCH = "too many bytes of incomplete requests, try again later"
+# Without this header nginx holds a streamed response back until its buffer is full.
+UNBUFFERED = ("x-accel-buffering", "no")
 
 
 class BodyTooLarge(Exception):
@@ -163,7 +165,8 @@ class WebResponse(Protocol):
     ) -> None:
         """Send status and headers (lower-case names).
 
-        With ``body_bytes`` the body has exactly this length, otherwise it is streamed.
+        With ``body_bytes`` the body has exactly this length, otherwise it is streamed and the
+        response also has the ``UNBUFFERED`` header.
         """
 
     async def write(self, data: bytes) -> None:

@@ -16,7 +16,7 @@ from http import HTTPStatus
 from types import MappingProxyType
 from typing import Final, Protocol
 
-from dqlite_py.http.web import WebRequest, in_one
+from dqlite_py.http.web import UNBUFFERED, WebRequest, in_one
 
 # No control characters and nothing folded, so that a field can not hide another one.
 _VALUE: Final = rb"[^\x00-\x1f\x7f]*"
@@ -103,8 +103,9 @@ class WholeExchange:
     ) -> None:
         """Send status and headers; see ``WebResponse``."""
         assert not self.status, "an answer starts once"
-        size = "transfer-encoding: chunked"
-        if body_bytes is not None:
+        if body_bytes is None:
+            size, headers = "transfer-encoding: chunked", [*headers, UNBUFFERED]
+        else:
             size = f"content-length: {body_bytes}"
         end = "connection: close\r\n\r\n" if self.close_after else "\r\n"
         text = f"{_begun(status, tuple(headers))}date: {_date(int(time.time()))}\r\n{size}\r\n{end}"
