@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 import msgpack
 
@@ -11,7 +12,9 @@ from dqlite_py.api.status import status_of
 from dqlite_py.errors import NotRead
 from dqlite_py.http.grpc.service import Refused
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql.feed import SILENT_S, Feeds, NotKept
+from dqlite_py.sql.feed import SILENT_S, Event, Feeds, Follower, NotKept
+
+LEADER_CHECK_S: Final = 2.0  # how often an idle feed checks that its member still has a leader
 
 
 class FeedCall:
@@ -22,28 +25,44 @@ class FeedCall:
         self._as_caller = as_caller
 
     async def changes(self, request: pb.ChangesRequest, send: Send, call: Call) -> None:
-        """Send what changes until the client has gone. Raises NotRead after a minute."""
+        """Stream changes until the client disconnects.
+
+        Raises NoLeader or RequestTimeout when this member cannot confirm that it is current, and
+        NotRead when the client has not read for a minute. See ``Follower.read`` for the refusals.
+        """
         follower = self._feeds.follow(request.database, request.tables, request.since)
-        now_s = asyncio.get_running_loop().time
-        told_s = -SILENT_S  # the first response comes at once
         try:
             while True:
-                events = await self._as_caller(call, follower.read)
-                left_s = told_s + SILENT_S - now_s()
-                if not events and left_s > 0:
-                    await follower.news(left_s)
-                    continue
-                for event in events or [follower.here()]:
-                    packed = msgpack.packb(event.changes) if event.changes else b""
-                    async with asyncio.timeout(STALLED_S):
-                        await send(
-                            pb.ChangesResponse(
-                                position=event.position, packed_changes=packed, more=event.more
-                            )
-                        )
-                told_s = now_s()
-        except TimeoutError:
-            raise NotRead from None
+                # Before authentication, because a lagging member may not know the user yet.
+                await follower.catch_up()
+                await self._stream_interval(follower, send, call)
         except NotKept as error:
             code, text = status_of(error)
             raise Refused(code, f"{text}, then follow from {error.position}") from None
+
+    async def _stream_interval(self, follower: Follower, send: Send, call: Call) -> None:
+        """Send changes for ``SILENT_S``, or until this member loses its leader.
+
+        The member has just caught up, so only the first read may result in a heartbeat.
+        """
+        replica, now_s = self._feeds.replica, asyncio.get_running_loop().time
+        end_s = now_s() + SILENT_S
+        events = await self._as_caller(call, follower.read) or [follower.here()]
+        while True:
+            for event in events:
+                await _send(event, send)
+            left_s = end_s - now_s()
+            if left_s <= 0 or not replica.leader_id:
+                return
+            if events or await follower.news(min(left_s, LEADER_CHECK_S)):
+                events = await self._as_caller(call, follower.read)
+
+
+async def _send(event: Event, send: Send) -> None:
+    packed = b"" if event.changes is None else msgpack.packb(event.changes)
+    response = pb.ChangesResponse(position=event.position, packed_changes=packed, more=event.more)
+    try:
+        async with asyncio.timeout(STALLED_S):
+            await send(response)
+    except TimeoutError:
+        raise NotRead from None

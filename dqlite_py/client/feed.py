@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, Self
 
 import msgpack
 
-from dqlite_py.client.exceptions import ProgrammingError
+from dqlite_py.client.exceptions import Error, ProgrammingError
 from dqlite_py.client.servers import Effect, Servers
 from dqlite_py.client.settings import Settings
 from dqlite_py.client.wire import CHANGES, CallFailed, Metadata, Stream, Wire
 from dqlite_py.pb import sql_pb2
 
 _NO_CHANGES: Final = msgpack.packb([])
+_WITHIN_TRANSACTION: Final = "m"  # the suffix of a position that is followed by more parts
+_LEARNER: Final = "etcdserver: rpc not supported for learner"
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
 
@@ -31,10 +35,12 @@ class Transaction(NamedTuple):
 
 
 class AsyncFeed:
-    """An endless iterator of transactions, each once and in order, whichever servers come and go.
+    """An endless iterator of transactions, each once and in order, across server failures.
 
-    ``position`` is behind the last one that it gave; another feed goes on there. An error ends it:
-    OperationalError if no server answers in time, or if what follows is not kept any more.
+    ``position`` is behind the last transaction returned; another feed can resume there. A
+    cancelled or interrupted call may be repeated without skipping or repeating a transaction.
+    OperationalError closes the feed: no server with a quorum responded in time, or the changes
+    behind ``position`` are no longer retained.
     """
 
     def __init__(
@@ -49,71 +55,121 @@ class AsyncFeed:
         self._database = settings.database
         self._tables = tables
         self._stream: Stream | None = None
-        self._is_halfway = False  # the last one that it gave has more to come
-        self._first: Any = None  # a response that came with the stream
+        # The latest response. It is consumed once ``position`` equals its position.
+        self._response: Any = None
+        self._is_in_sync = False  # whether the stream continues right behind that response
+        self._receiver: asyncio.Task[None] | None = None
 
     async def open(self) -> Self:
-        """Connect, so that ``position`` is known; nothing happens if it is."""
+        """Connect, so that ``position`` is known; do nothing if the feed has connected before."""
         try:
-            await self._connect()
+            if self._stream is None:
+                await self._receive()
+                self.position = self.position or self._response.position
         except BaseException:
             await self.close()
             raise
         return self
 
-    async def _connect(self) -> None:
-        if self._stream is not None:
-            return
-        request = sql_pb2.ChangesRequest(
-            database=self._database, tables=self._tables, since=self.position
-        )
-
-        async def once(wire: Wire, metadata: Metadata, left_s: float) -> tuple[Stream, Any]:
-            del left_s  # a server that is slow to find the first changes is not lost
-            stream = await wire.listen(CHANGES, request, metadata)
-            return stream, await stream.receive()
-
-        self._stream, self._first = await self._servers.reach(once, Effect.NONE)
-        if not self.position:
-            self.position = self._first.position
-
     async def close(self) -> None:
-        """End it; another one may go on at its position."""
+        """Close the feed and its connections; another feed can resume at its position."""
+        self._is_in_sync, self._response = False, None
+        receiver, self._receiver = self._receiver, None
+        if receiver is not None:
+            receiver.cancel()
         if self._stream is not None:
             self._stream.cancel()
         await self._servers.close()
+        if receiver is not None:
+            await asyncio.wait([receiver])
+
+    async def peek(self) -> Transaction:
+        """(for ``Feed``) Return the next transaction without advancing ``position`` past it."""
+        return await self._peek(self._receive)
+
+    async def _peek(self, receive: Callable[[], Awaitable[None]]) -> Transaction:
+        while True:
+            response = self._response
+            if response is not None and response.position != self.position:
+                # Older servers send the end of a transaction like a heartbeat if it has no changes.
+                is_end = self.position.endswith(_WITHIN_TRANSACTION) and not response.more
+                if response.packed_changes or is_end:
+                    changes = msgpack.unpackb(response.packed_changes or _NO_CHANGES)
+                    return Transaction(response.position, changes, response.more)
+                self.position = response.position
+            try:
+                await receive()
+            except Error:
+                await self.close()
+                raise
+
+    async def _receive(self) -> None:
+        """Store the next response, from another server if the stream ended or was interrupted."""
+        response = None
+        was_in_sync, self._is_in_sync = self._is_in_sync, False
+        if was_in_sync and self._stream is not None:
+            with suppress(CallFailed):  # if the reason is permanent, the next server reports it too
+                response = await self._stream.receive()
+        if response is None:
+            if self._stream is not None:
+                self._stream.cancel()
+                self._servers.rotate()
+            self._stream, response = await self._servers.reach(self._listen, Effect.NONE)
+        self._response = response
+        self._is_in_sync = True
+
+    async def _listen(self, wire: Wire, metadata: Metadata, left_s: float) -> tuple[Stream, Any]:
+        """Return a stream from ``position`` and its first response. Raises CallFailed."""
+        del left_s  # a server that is slow to find the first changes is not lost
+        request = sql_pb2.ChangesRequest(
+            database=self._database, tables=self._tables, since=self.position
+        )
+        stream = await wire.listen(CHANGES, request, metadata)
+        try:
+            response = await stream.receive()
+        except CallFailed as failure:
+            if failure.detail == _LEARNER:  # a new member that is still catching up
+                raise CallFailed("UNAVAILABLE", failure.detail) from None
+            raise
+        if response is None:
+            raise CallFailed("UNAVAILABLE", "the server ended the feed before its first response")
+        return stream, response
+
+    async def _receive_in_task(self) -> None:
+        """Like ``_receive``, but keep receiving if the caller is cancelled.
+
+        Otherwise a caller that polls with a short timeout would reconnect every time, and would
+        never wait long enough to notice a failed server.
+        """
+        if self._receiver is None:
+            self._receiver = asyncio.create_task(self._receive())
+            self._receiver.add_done_callback(_retrieve_exception)
+        receiver = self._receiver
+        await asyncio.wait([receiver])
+        if self._receiver is receiver:
+            self._receiver = None
+            if not receiver.cancelled():
+                receiver.result()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Transaction:
-        while True:
-            try:
-                await self._connect()
-            except Exception:  # whoever only waits no longer may ask again
-                await self.close()
-                raise
-            response, self._first = self._first, None
-            try:
-                if response is None:
-                    assert self._stream is not None
-                    response = await self._stream.receive()
-            except CallFailed:  # whether for good shows when it is asked for again
-                response = None
-            if response is None:
-                self._stream = None
-                continue
-            self.position = response.position
-            was_halfway, self._is_halfway = self._is_halfway, response.more
-            if response.packed_changes or (was_halfway and not response.more):
-                changes = msgpack.unpackb(response.packed_changes or _NO_CHANGES)
-                return Transaction(response.position, changes, response.more)
+        transaction = await self._peek(self._receive_in_task)
+        self.position = transaction.position
+        return transaction
 
     async def __aenter__(self) -> Self:
         return await self.open()
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+def _retrieve_exception(receiver: asyncio.Task[None]) -> None:
+    """Keep asyncio from logging an error that the next call raises, if there is a next call."""
+    if not receiver.cancelled():
+        receiver.exception()
 
 
 class Feed:
@@ -137,7 +193,14 @@ class Feed:
         return self
 
     def __next__(self) -> Transaction:
-        return self._run(self._feed.__anext__())  # type: ignore[no-any-return]
+        transaction: Transaction = self._run(self._feed.peek())
+        before = self._feed.position
+        try:
+            self._feed.position = transaction.position
+            return transaction
+        except BaseException:
+            self._feed.position = before
+            raise
 
     def __enter__(self) -> Self:
         return self

@@ -3,14 +3,15 @@
 The leader writes changes down beside the rows (``sqlite/change_log``). So every member has them as
 soon as it has the rows, and a reader goes on at any member from the last position that it was told.
 Nothing waits in memory for a reader: it asks for the next piece when it has taken the last one.
+
+A member's own copy may be stale, so it proves neither that a position is invalid nor that nothing
+has changed. So ``Follower.catch_up`` precedes a feed's first read and each heartbeat.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import field
 from string import hexdigits
 from typing import Any, Final, NamedTuple
 
@@ -18,7 +19,7 @@ import msgpack
 
 from dqlite_py.auth.book import AuthBook
 from dqlite_py.auth.state import Caller
-from dqlite_py.errors import RequestRefused, ServerStopped
+from dqlite_py.errors import NoLeader, RequestRefused, RequestTimeout, ServerStopped
 from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import ReplicaPort, Session
 from dqlite_py.replica.directory import Directory
@@ -30,7 +31,11 @@ from dqlite_py.sqlite.change_log import Piece
 READ_BYTES: Final = 64 << 10  # of changes at once, unless one is larger
 _HALFWAY: Final = "m"  # ends a position that is within a transaction
 _DIGITS: Final = 16  # of a position in the log
-SILENT_S: Final = 10.0  # after which a reader is told that there is nothing new
+SILENT_S: Final = 10.0  # between heartbeats, and between checks that this member is current
+# How many election timeouts a member without a leader waits before it ends a feed. A new feed
+# fails soon, so that its client has time for the other servers. An open one outlasts a failover.
+_OPENING_ELECTION_TIMEOUTS: Final = 1
+_OPEN_ELECTION_TIMEOUTS: Final = 3
 
 Change = dict[str, Any]
 
@@ -52,13 +57,14 @@ class NotKept(RequestRefused):
 
 @dataclass(slots=True)
 class Event:
-    """A committed transaction, or a part of it if there is ``more``; without changes none.
+    """A committed transaction, or a part of it if there is ``more``.
 
-    Whoever goes on behind ``position`` misses nothing and gets nothing twice.
+    ``changes`` is None in a heartbeat. It is empty in a part that only ends a transaction.
+    A feed that resumes at ``position`` misses nothing and repeats nothing.
     """
 
     position: str
-    changes: list[Change] = field(default_factory=list)
+    changes: list[Change] | None = None
     more: bool = False
 
 
@@ -120,52 +126,66 @@ class Follower:
         self._tables = frozenset(name.lower() for name in tables)
         self._place = _Place(*feeds.number(since)) if since else None
         self._seen = 0  # the newest entry before the last read
+        self._has_caught_up = False
+
+    async def catch_up(self) -> None:
+        """Return once this member has applied everything that was acknowledged before the call.
+
+        Raises NoLeader, RequestTimeout or TooManyRequests if it cannot confirm that.
+        """
+        replica = self._feeds.replica
+        timeouts = _OPEN_ELECTION_TIMEOUTS if self._has_caught_up else _OPENING_ELECTION_TIMEOUTS
+        timeout_s = None if replica.leader_id else timeouts * replica.election_timeout_s
+        try:
+            async with asyncio.timeout(timeout_s):
+                await replica.barrier()  # which has the request timeout
+        except TimeoutError:
+            raise NoLeader from None
+        self._has_caught_up = True
 
     async def read(self, caller: Caller | None) -> list[Event]:
-        """Return what has been committed since; nothing if that is nothing for this reader.
+        """Return the next events, or an empty list if this member has none for this reader.
 
-        Whoever gets an error in its place may ask again, and misses nothing. Raises
-        DatabaseNotFound, NothingKept, NotKept, UnknownPosition, an AuthRefusal, or ServerStopped
-        when this member is about to stop.
+        After an error the call may be repeated without missing an event. Raises DatabaseNotFound,
+        NothingKept, NotKept, UnknownPosition, an AuthRefusal, ServerStopped during shutdown, or
+        the errors of ``catch_up``.
         """
         feeds, name = self._feeds, self._database
+        if not self._has_caught_up:
+            await self.catch_up()
         while True:
             if feeds.are_over:
                 raise ServerStopped
             require_read(await feeds.book.known(), caller, name)
-            if self._place is None:
-                await feeds.replica.barrier()  # what was acknowledged before is not told
-            found = await self._read()
-            if found is None:  # a member that is ahead of this one has told the position
-                await feeds.replica.barrier()
-                found = await self._read()
-            if found is None:
-                raise UnknownPosition
+            events, reached, last = await self._read()
             # Again: what was found may be newer than the state that permitted it.
             require_read(await feeds.book.known(), caller, name)
-            before, (events, self._place) = self._place, found
-            if events or self._place == before:
+            self._place = reached
+            if events or reached.number == last:
                 return events
 
     def here(self) -> Event:
-        """Return an event that only tells how far the reader has come."""
+        """Return a heartbeat: an event that has only the reader's position."""
         assert self._place is not None
-        return self._event(self._place, [])
+        return self._event(self._place, None)
 
-    def _event(self, place: _Place, changes: list[Change]) -> Event:
+    def _event(self, place: _Place, changes: list[Change] | None) -> Event:
         position = self._feeds.position(place.number, halfway=place.is_halfway)
         return Event(position, changes, place.is_halfway)
 
-    async def news(self, timeout_s: float) -> None:
-        """Return when there may be more to read, or after ``timeout_s``."""
-        databases, name = self._feeds.replica.databases, self._database
-        if not self._feeds.are_over and databases.newest(name) == self._seen:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await asyncio.shield(_machine(databases, name).next_change())
+    async def news(self, timeout_s: float) -> bool:
+        """Wait up to ``timeout_s`` for a change; return whether there may be more to read."""
+        if not self._has_news():
+            machine = _machine(self._feeds.replica.databases, self._database)
+            await asyncio.wait([machine.next_change()], timeout=timeout_s)
+        return self._has_news()
 
-    async def _read(self) -> tuple[list[Event], _Place] | None:
-        """Return what follows, and where it ends; None if this member has not come so far."""
+    def _has_news(self) -> bool:
+        feeds = self._feeds
+        return feeds.are_over or feeds.replica.databases.newest(self._database) != self._seen
+
+    async def _read(self) -> tuple[list[Event], _Place, int]:
+        """Return the next events, the place behind them, and the last position in the log."""
         databases, place = self._feeds.replica.databases, self._place
         self._seen = databases.newest(self._database)
 
@@ -176,16 +196,24 @@ class Follower:
             # Here, on a reader's thread: the event loop has others to serve.
             return ends, *self._events(place, change_log.after(session, place.number, READ_BYTES))
 
-        (ends, events, reached), _ = await databases.read(self._database, query)
+        try:
+            # A read waits until the writes that it saw are committed or rolled back. On a leader
+            # that is cut off, neither happens before the partition heals.
+            async with asyncio.timeout(SILENT_S):
+                (ends, events, reached), _ = await databases.read(self._database, query)
+        except TimeoutError:
+            raise RequestTimeout from None
         if ends is None:
             raise NothingKept
         first, last = ends
         if reached is None:
             reached = _Place(last)
-            return [self._event(reached, [])], reached
+            return [self._event(reached, None)], reached, last
         if reached.number < first - 1:
             raise NotKept(position=self._feeds.position(last))
-        return None if reached.number > last else (events, reached)
+        if reached.number > last:
+            raise UnknownPosition
+        return events, reached, last
 
     def _events(self, place: _Place, found: Sequence[Piece]) -> tuple[list[Event], _Place]:
         """(reader) Return the changes behind a place, and where they end."""

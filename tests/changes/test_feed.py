@@ -44,7 +44,7 @@ async def told(follower: Follower) -> list[Any]:
     """Return the next rows, once there are any."""
     while not (events := await follower.read(None)):
         await follower.news(60.0)
-    return [change["new"]["a"] for event in events for change in event.changes]
+    return [change["new"]["a"] for event in events for change in event.changes or ()]
 
 
 def test_what_a_cut_off_leader_executes_is_never_told(tmp_path: Path) -> None:

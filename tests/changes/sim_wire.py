@@ -1,0 +1,93 @@
+"""The driver's feed on a simulated cluster: its wire runs the Changes handler of a member."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+from dqlite_py.api.feed import FeedCall
+from dqlite_py.api.routes import Call
+from dqlite_py.api.status import status_of
+from dqlite_py.client.feed import AsyncFeed
+from dqlite_py.client.servers import Servers
+from dqlite_py.client.settings import Settings
+from dqlite_py.client.wire import CallFailed
+from dqlite_py.errors import DqliteError
+from dqlite_py.http.grpc.service import Refused
+from dqlite_py.pb import sql_pb2 as pb
+from tests.kit.sim_cluster import SimReplica
+from tests.kit.sql_cluster import NAME, SqlReplica
+
+
+async def _without_authentication(_call: Call, work: Callable[[None], Awaitable[Any]], /) -> Any:
+    return await work(None)
+
+
+class SimStream:
+    """One Changes call. It breaks when its member crashes."""
+
+    def __init__(self, member: SimReplica, request: pb.ChangesRequest) -> None:
+        assert isinstance(member, SqlReplica)
+        self._member, self._life = member, member.lives
+        self._responses: asyncio.Queue[Any] = asyncio.Queue(1)
+        self._handler = asyncio.create_task(self._serve(member, request))
+
+    async def _serve(self, member: SqlReplica, request: pb.ChangesRequest) -> None:
+        handler = FeedCall(member.sql.feeds, _without_authentication)
+        try:
+            await handler.changes(request, self._responses.put, Call())
+        except (DqliteError, Refused) as error:
+            code, text = status_of(error)
+            await self._responses.put(CallFailed(code.name, text))
+
+    async def receive(self) -> Any:
+        """Return the next response. Raises CallFailed."""
+        while self._member.up and self._member.lives == self._life:
+            try:
+                async with asyncio.timeout(1.0):
+                    response = await self._responses.get()
+            except TimeoutError:
+                continue
+            if isinstance(response, CallFailed):
+                raise response
+            return response
+        self.cancel()
+        raise CallFailed("UNAVAILABLE", "the connection broke")
+
+    def cancel(self) -> None:
+        self._handler.cancel()
+
+
+class SimWire:
+    """The part of ``Wire`` that a feed uses."""
+
+    def __init__(self, member: SimReplica) -> None:
+        self._member = member
+        self._streams: list[SimStream] = []
+
+    async def listen(self, _method: object, request: Any, _metadata: object) -> SimStream:
+        if not self._member.up:
+            raise CallFailed("UNAVAILABLE", "failed to connect")
+        self._streams.append(SimStream(self._member, request))
+        return self._streams[-1]
+
+    async def pause(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def close(self) -> None:
+        for stream in self._streams:
+            stream.cancel()
+
+
+async def open_feed(
+    members: Sequence[SimReplica], since: str = "", tables: Sequence[str] = ()
+) -> AsyncFeed:
+    """Return the driver's feed, which tries ``members`` in order."""
+    by_name = {member.name: member for member in members}
+    settings = Settings(addresses=tuple(by_name), database=NAME)
+
+    def dial(name: str) -> Any:
+        return SimWire(by_name[name])
+
+    return await AsyncFeed(Servers(settings, dial), settings, tables, since).open()
