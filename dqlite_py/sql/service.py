@@ -119,8 +119,8 @@ class SqlService:
             if self._replica.is_leader:
                 try:
                     return await self._execute_here(request, caller, request.ByteSize())
-                except NotLeader:  # any more, and nothing has happened
-                    pass
+                except (NotLeader, DatabaseNotFound, PermissionDenied):
+                    pass  # nothing has happened; ``call_leader`` confirms who leads
             payload = msgpack.packb([caller, request.SerializeToString()])
             timeout_s = self._timeout_s + self._limits.statements_s
             if request.HasField("connection"):
