@@ -22,7 +22,10 @@ ERROR = 1  # SQLITE_ERROR
 READONLY = 8  # SQLITE_READONLY
 TOO_LARGE = 18  # SQLITE_TOOBIG
 _ON = {"1", "on", "yes", "true"}
-_ASKS = re.compile(r"\bpragma\b|\blast_insert_rowid\b|changes\s*\(", re.IGNORECASE)
+_ASKS = re.compile(
+    rf"\bpragma(?:_(?:data_version|{'|'.join(SWITCHES)}))?\b|\blast_insert_rowid\b|changes\s*\(",
+    re.IGNORECASE,
+)
 
 
 @remembered
@@ -92,6 +95,10 @@ class Kept:
         if self.query_only:
             text = "attempt to write a readonly database"
             raise OperationalError(text, READONLY, "SQLITE_READONLY")
+
+    def committed(self, previous_version: int, version: int) -> None:
+        """Record that this connection's own commit moved the database between two versions."""
+        self.state.own_versions += max(0, version - previous_version)
 
     def refused(self, verb: str) -> None:
         """A constraint has kept a statement from changing anything."""

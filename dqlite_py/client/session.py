@@ -302,7 +302,7 @@ class Session:
                 raise TransactionLost("the transaction was lost before; nothing was committed")
             for left in reversed(range(REPEATS_MAX)):
                 try:
-                    await transaction.commit()
+                    self.kept.committed(transaction.version, await transaction.commit())
                     return
                 except TransactionLost:
                     if not (left and transaction.repeatable):
@@ -488,6 +488,8 @@ class Session:
         if response.HasField("error"):
             raise from_statement(response.error)
         self._know(response.version)
+        if response.HasField("previous_version"):
+            self.kept.committed(response.previous_version, response.version)
         return response.results  # type: ignore[no-any-return]
 
     async def _query(self, statement: sql_pb2.Statement, wanted: Consistency) -> Rows:

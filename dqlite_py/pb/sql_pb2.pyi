@@ -166,6 +166,7 @@ class Connection(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     TOTAL_CHANGES_FIELD_NUMBER: _builtins.int
     QUALIFY_COLUMNS_FIELD_NUMBER: _builtins.int
+    OWN_VERSIONS_FIELD_NUMBER: _builtins.int
     foreign_keys: _builtins.bool
     """The PRAGMAs of these names. Without the first one, foreign keys hold if the database was made by a
     version that always enforced them.
@@ -181,6 +182,10 @@ class Connection(_message.Message):
     """Result columns that come from a table are named `table.column`. Servers that do not accept
     TransactRequest.batch ignore this field.
     """
+    own_versions: _builtins.int
+    """By how much the connection's own commits have raised the version of the database in total.
+    PRAGMA data_version is the version minus this, so only other connections' commits change it.
+    """
     def __init__(
         self,
         *,
@@ -192,10 +197,11 @@ class Connection(_message.Message):
         changes: _builtins.int = ...,
         total_changes: _builtins.int = ...,
         qualify_columns: _builtins.bool = ...,
+        own_versions: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_foreign_keys", b"_foreign_keys", "foreign_keys", b"foreign_keys"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_foreign_keys", b"_foreign_keys", "changes", b"changes", "foreign_keys", b"foreign_keys", "ignore_check_constraints", b"ignore_check_constraints", "last_insert_rowid", b"last_insert_rowid", "legacy_alter_table", b"legacy_alter_table", "qualify_columns", b"qualify_columns", "recursive_triggers", b"recursive_triggers", "total_changes", b"total_changes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_foreign_keys", b"_foreign_keys", "changes", b"changes", "foreign_keys", b"foreign_keys", "ignore_check_constraints", b"ignore_check_constraints", "last_insert_rowid", b"last_insert_rowid", "legacy_alter_table", b"legacy_alter_table", "own_versions", b"own_versions", "qualify_columns", b"qualify_columns", "recursive_triggers", b"recursive_triggers", "total_changes", b"total_changes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__foreign_keys: _TypeAlias = _typing.Literal["foreign_keys"]  # noqa: Y015
     _WhichOneofArgType__foreign_keys: _TypeAlias = _typing.Literal["_foreign_keys", b"_foreign_keys"]  # noqa: Y015

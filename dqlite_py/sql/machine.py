@@ -17,6 +17,7 @@ from dqlite_py.sql.changes import Changes
 from dqlite_py.sql.limits import SqlLimits, Work
 from dqlite_py.sqlite import change_log
 from dqlite_py.sqlite.connections import SQLITE_VERSION
+from dqlite_py.sqlite.guard import schema_token
 from dqlite_py.sqlite.renewal import is_stamped, renew, stamp
 from dqlite_py.sqlite.statements import (
     BUSY_SNAPSHOT,
@@ -94,7 +95,7 @@ class SqlMachine:
         # Whether requests of the present batch may have changed something, and which tables.
         self._written: tuple[bool, Tables] = False, NONE
         self._begins = False
-        self._schema_version = 0
+        self._stamped_schema: int | None = None  # token of the last schema that was stamped
         self.changes = Changes()
         self._next_change: asyncio.Future[None] | None = None
 
@@ -116,13 +117,13 @@ class SqlMachine:
                 )
         if not newest:
             change_log.begin_anew(session)
-        self._schema_version = schema_version(session)
+        self._stamped_schema = schema_token(session)
 
     def see_schema(self, session: Session) -> None:
         """A statement may have made the first index that depends on the version of SQLite."""
-        if schema_version(session) != self._schema_version:
+        if schema_token(session) != self._stamped_schema:
             stamp(session)
-            self._schema_version = schema_version(session)
+            self._stamped_schema = schema_token(session)
 
     def execute(self, session: Session, command: Asked) -> Outcome:
         """Run the request's statements; raises StatementError, InvalidKey or KeyForgotten.
@@ -159,9 +160,14 @@ class SqlMachine:
             key = command.idempotency_key
             keys.store(session, key, self._newest, wanted, response_bytes)
             outcome.writes = True
+        outcome.response.previous_version = self._version()
         written, tables = self._written
         self._written = written or outcome.writes, joined(tables, outcome.tables)
         return outcome
+
+    def _version(self) -> int:
+        """Return the version that the next request sees; odd after a write in this batch."""
+        return 2 * self._newest + self._written[0]
 
     def _require_unchanged(self, command: pb.ExecuteRequest) -> None:
         """Raise StatementError if something has been written since the client has read it."""
@@ -183,7 +189,7 @@ class SqlMachine:
             result_bytes_max=RESULT_BYTES_MAX,
             shows_rows=asked.may_read,
             go_on=command.each,
-            state=values.writing_state(command),
+            state=values.writing_state(command, self._version()),
             may_write=True,
         )
         before_bytes = size_bytes(session) if self._quota_bytes else 0
@@ -267,11 +273,6 @@ class SqlMachine:
     def quota_changed(self, quota_bytes: int) -> None:
         """Hold requests to another quota from the next one on."""
         self._quota_bytes = quota_bytes
-
-
-def schema_version(session: Session) -> int:
-    """Return SQLite's counter of changes of the schema."""
-    return int(next(iter(session.execute("PRAGMA schema_version")))[0])
 
 
 def defect(error: Exception) -> StatementError:

@@ -114,7 +114,7 @@ class Pieces:
             session,
             is_late=self._is_late,
             result_bytes_max=_ANY_SIZE,
-            state=values.state(request.connection),
+            state=values.state(request.connection, self.version),
         )
 
         def take(columns: list[tuple[str, str]], rows: Iterable[Row]) -> None:

@@ -27,29 +27,31 @@ NEEDS_LEADER: Final = refusal(
 )
 
 
-def read(session: object, request: pb.QueryRequest) -> tuple[pb.QueryResponse, bool]:
+def read(session: object, request: pb.QueryRequest, version: int) -> tuple[pb.QueryResponse, bool]:
     """(reader) Return the whole answer, or say that it is none for one message from here.
 
     And whether it was soon there: SQLite can not always be interrupted, as in count(*) of a table.
     """
     work = Work(0, SHORT_S)
     work.begin()
-    response = read_all(session, request, work.is_over, SHORT_BYTES)
+    response = read_all(session, request, version, work.is_over, SHORT_BYTES)
     if response is None or response.error.code in {INTERRUPTED, TOO_LARGE}:
         return pb.QueryResponse(unfinished=True), False
     return response, not work.is_over()
 
 
 def read_together(
-    session: object, request: pb.QueryRequest, limit_s: float
+    session: object, request: pb.QueryRequest, version: int, limit_s: float
 ) -> tuple[pb.QueryResponse, bool]:
     """(reader) Return the answers to the statement and to all others of the request."""
     work, left_bytes = Work(request.timeout_ms, limit_s), TOGETHER_BYTES
     work.begin()
     found = []
     for statement in (request.statement, *request.more):
-        one = pb.QueryRequest(statement=statement, packs_rows=request.packs_rows)
-        response = read_all(session, one, work.is_over, left_bytes)
+        one = pb.QueryRequest(
+            statement=statement, connection=request.connection, packs_rows=request.packs_rows
+        )
+        response = read_all(session, one, version, work.is_over, left_bytes)
         if response is None:
             response = pb.QueryResponse(error=values.statement_error(NEEDS_LEADER))
         found.append(response)
@@ -59,14 +61,21 @@ def read_together(
 
 
 def read_all(
-    session: object, request: pb.QueryRequest, is_late: Callable[[], bool], bytes_max: int
+    session: object,
+    request: pb.QueryRequest,
+    version: int,
+    is_late: Callable[[], bool],
+    bytes_max: int,
 ) -> pb.QueryResponse | None:
-    """(reader) Return the whole answer; None if only the leader can find it."""
+    """(reader) Return the whole answer; None if only the leader can find it.
+
+    ``version`` is that of the database, sampled before the snapshot, for PRAGMA data_version.
+    """
     statements = Statements(
         session,
         is_late=is_late,
         result_bytes_max=bytes_max,
-        state=values.state(request.connection),
+        state=values.state(request.connection, version),
     )
     statement = request.statement
     try:

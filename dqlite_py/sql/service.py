@@ -273,10 +273,11 @@ class SqlService:
         book = self._book
         before = book.state if book.is_off else await book.known()
         require_read(before, caller, request.database)
-        query = partial(reads.read, request=request)
+        version = self._version(request.database)
+        query = partial(reads.read, request=request, version=version)
         if request.more:
             limit_s = self._limits.query_s
-            query = partial(reads.read_together, request=request, limit_s=limit_s)
+            query = partial(reads.read_together, request=request, version=version, limit_s=limit_s)
         found, newest = await self._replica.databases.read(request.database, query)
         response, is_short = found
         if not (book.is_off and before is book.state):
@@ -285,6 +286,10 @@ class SqlService:
         if is_short:
             self._short.proved(request)
         return response
+
+    def _version(self, name: str) -> int:
+        """Return the committed version of a database on this member; 0 if it does not exist."""
+        return 2 * max(0, self._replica.databases.newest(name))
 
     async def _fresh(self, request: pb.QueryRequest) -> None:
         if request.consistency == pb.LINEARIZABLE:
@@ -300,6 +305,7 @@ class SqlService:
             return
         require_read(state, caller, request.database)
         databases = self._replica.databases
+        found.version = self._version(request.database)
         try:
             await found.follow(databases.stream(request.database, found.run))
         except NotCapable:
@@ -329,10 +335,11 @@ class SqlService:
         # Before its first write this leader sees to the indexes.
         await databases.submit(request.database, Asked(pb.ExecuteRequest()), 0)
         await self._freshness.newest()
+        version = self._version(request.database)
 
         def query(session: Session) -> pb.QueryResponse | None:
             work.begin()
-            return reads.read_all(session, request, work.is_over, _LEADERS_ANSWER_BYTES)
+            return reads.read_all(session, request, version, work.is_over, _LEADERS_ANSWER_BYTES)
 
         response, newest = await databases.read(request.database, query)
         if response is None:

@@ -80,8 +80,8 @@ class ShortQueries:
     def proved(self, request: pb.QueryRequest) -> None:
         """A query has been short on a reader's thread."""
         texts, key = self._texts, (request.database, request.statement.sql)
-        if len(key[1]) > TEXT_MAX:
-            return
+        if len(key[1]) > TEXT_MAX or "data_version" in key[1].lower():
+            return  # this path does not pass the version to SQLite
         known = texts.pop(key, None) or _Text()
         self._look_at_size(known, request.database)
         known.proofs = max(0, known.proofs - 1)

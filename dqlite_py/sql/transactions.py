@@ -73,13 +73,16 @@ class _Open:
     work: Work  # of its statements
     may_read: bool  # whether its client sees rows
     packs_rows: bool
+    version: int  # of the database when the transaction began
     writes: bool = False
     tables: Tables = NONE  # that it may have changed
 
     def news(self, request: pb.TransactRequest) -> ConnectionState | None:
         """Return what holds for the client's connection from this request on, if that is new."""
         state, self.state = self.state, None
-        return values.state(request.connection) if request.HasField("connection") else state
+        if request.HasField("connection"):
+            return values.state(request.connection, self.version)
+        return state
 
     def wrote(self, tables: Tables) -> None:
         """It may have changed these."""
@@ -212,10 +215,11 @@ class Transactions:
             held,
             asked.database,
             asked.idempotency_key,
-            values.writing_state(asked),
+            values.writing_state(asked, 2 * newest),
             Work(0, self._limits.statements_s),
             sees_rows,
             asked.packs_rows,
+            2 * newest,
         )
         assert isinstance(held.machine, SqlMachine)
         holds = bool(asked.reads) and held.machine.changes.hold(asked.reads)

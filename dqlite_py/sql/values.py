@@ -19,7 +19,6 @@ from dqlite_py.sqlite.statements import (
 )
 from dqlite_py.sqlite.touched import Tables
 
-OLDER: Final = ConnectionState(is_older=True)
 PACKED_ROWS: Final = 1000  # at once: all threads wait for that
 
 
@@ -41,10 +40,10 @@ def _value(message: pb.Value) -> Value:
     return found
 
 
-def state(connection: pb.Connection) -> ConnectionState:
-    """Return what the client has sent of its connection."""
+def state(connection: pb.Connection, version: int = 0) -> ConnectionState:
+    """Return the state of the client's connection, for a database at ``version``."""
     if not connection.ByteSize():
-        return ANYBODYS
+        return ConnectionState(data_version=version) if version else ANYBODYS
     return ConnectionState(
         foreign_keys=connection.foreign_keys if connection.HasField("foreign_keys") else None,
         recursive_triggers=connection.recursive_triggers,
@@ -53,12 +52,17 @@ def state(connection: pb.Connection) -> ConnectionState:
         last_insert_rowid=connection.last_insert_rowid,
         changes=connection.changes,
         total_changes=connection.total_changes,
+        data_version=version - connection.own_versions,
     )
 
 
-def writing_state(request: pb.ExecuteRequest | pb.TransactRequest.Begin) -> ConnectionState:
+def writing_state(
+    request: pb.ExecuteRequest | pb.TransactRequest.Begin, version: int
+) -> ConnectionState:
     """Return the same for a request that may write; older clients send nothing."""
-    return state(request.connection) if request.HasField("connection") else OLDER
+    if request.HasField("connection"):
+        return state(request.connection, version)
+    return ConnectionState(data_version=version, is_older=True)
 
 
 def tables(read: Tables) -> pb.Tables | None:

@@ -131,11 +131,17 @@ class Piece(NamedTuple):
 class ChangeLog:
     """Writes down what is changed through one connection, the writer's. Its thread only."""
 
-    def __init__(self, connection: apsw.Connection, unseen: Unseen) -> None:
-        """Statements of ours run within ``unseen``."""
+    def __init__(
+        self, connection: apsw.Connection, unseen: Unseen, schema_token: Callable[[], int]
+    ) -> None:
+        """The server's own statements run within ``unseen``.
+
+        The cached tables are rebuilt whenever ``schema_token`` changes; see ``schema_identity``.
+        """
         self._connection: Any = connection  # whose rows have any type
         self._unseen = unseen
-        self._schema_version = -1
+        self._schema_token = schema_token
+        self._token: int | None = None
         self._kept_bytes = 0  # 0: nothing is written down
         self._objects: dict[tuple[str, str], tuple[str, str]] = {}
         self._tables: dict[str, Table] = {}
@@ -339,10 +345,10 @@ class ChangeLog:
     def _look(self) -> bool:
         """Know the schema as it is; tell whether it may have changed."""
         execute = self._connection.execute
-        ((version,),) = execute("PRAGMA schema_version").fetchall()
-        if version == self._schema_version:
+        token = self._schema_token()
+        if token == self._token:
             return False
-        self._schema_version = version
+        self._token = None  # an error below must not leave a half-built cache valid
         ((kept_bytes,),) = execute(ASKS).fetchall()
         if bool(kept_bytes) != bool(self._kept_bytes):
             self._connection.preupdate_hook(self._note if kept_bytes else None, id=_LOG)
@@ -353,6 +359,7 @@ class ChangeLog:
         self._tables, self._objects = {}, {}
         if kept_bytes:
             self._learn()
+        self._token = token
         return True
 
     def _learn(self) -> None:

@@ -15,18 +15,21 @@ _PRAGMA: Final = re.compile(rf"{BLANK}pragma\b", re.IGNORECASE | re.DOTALL)
 def described(connection: apsw.Connection, sql: str, parameters: Any, flags: int) -> Any:
     """Return a statement's columns as the schema is now, as PEP 249 describes them.
 
-    What it was before a cursor began is told by that cursor; this does not run the statement.
+    This compiles the statement without running it. It bypasses the statement cache, because a
+    cached copy keeps the columns of an earlier schema until it runs.
     """
     found: list[Any] = []
 
     def describe(cursor: apsw.Cursor, _sql: str, _bindings: Any) -> bool:
+        if not cursor.has_vdbe:
+            return True  # a comment or an empty statement
         found.append(cursor.description)
         return False
 
     cursor = connection.cursor()
     cursor.exec_trace = describe
     with suppress(apsw.ExecTraceAbort):
-        cursor.execute(sql, parameters or None, prepare_flags=flags)
+        cursor.execute(sql, parameters or None, prepare_flags=flags, can_cache=False)
     return found[0]
 
 

@@ -23,6 +23,7 @@ class ConnectionState(NamedTuple):
     last_insert_rowid: int = 0
     changes: int = 0
     total_changes: int = 0
+    data_version: int = 0
     is_older: bool = False  # the client knows no such state, and that foreign keys always hold
 
 
@@ -49,6 +50,49 @@ class _Counter:
         """Nothing is held."""
 
 
+DATA_VERSION: Final = "pragma_data_version"
+
+
+class _DataVersion:
+    """Replaces SQLite's table of this name, which describes the server's own connection.
+
+    One object is the module, the table and its one-row cursor.
+    """
+
+    def __init__(self, value: int = 0) -> None:
+        self.value = value
+        self._is_at_end = False
+
+    def Connect(self, *_: object) -> tuple[str, Any]:  # noqa: N802 - apsw's names
+        return "CREATE TABLE version(data_version)", self
+
+    def BestIndex(self, *_: object) -> None:  # noqa: N802
+        """Leave all constraints to SQLite."""
+
+    def Open(self) -> _DataVersion:  # noqa: N802
+        return _DataVersion(self.value)
+
+    def Filter(self, *_: object) -> None:  # noqa: N802
+        self._is_at_end = False
+
+    def Eof(self) -> bool:  # noqa: N802
+        return self._is_at_end
+
+    def Next(self) -> None:  # noqa: N802
+        self._is_at_end = True
+
+    def Rowid(self) -> int:  # noqa: N802
+        return 1
+
+    def Column(self, _number: int) -> int:  # noqa: N802
+        return self.value
+
+    def Close(self) -> None:  # noqa: N802
+        """Nothing is held."""
+
+    Disconnect = Close
+
+
 class StateInForce:
     """Lets a connection of ours behave as the one of whoever is served."""
 
@@ -63,6 +107,11 @@ class StateInForce:
         # Tables of foreign keys that nobody asked for lose no rows with another table: programs
         # that copy a table to alter it would not expect it.
         self.drops_alone = False
+        self._data_version = _DataVersion()
+        module: Any = self._data_version  # apsw's types want methods that are never called here
+        connection.create_module(
+            DATA_VERSION, module, eponymous=True, eponymous_only=True, read_only=True
+        )
         for name, answer in (("changes", self._tell), ("total_changes", self.total_changes)):
             connection.create_scalar_function(name, answer, 0, flags=apsw.SQLITE_INNOCUOUS)
 
@@ -81,6 +130,7 @@ class StateInForce:
             self._settings = wanted
         self._connection.set_last_insert_rowid(state.last_insert_rowid)
         self._changes = state.changes
+        self._data_version.value = state.data_version
         self._changes_before = state.total_changes - self._connection.total_changes()
 
     @property

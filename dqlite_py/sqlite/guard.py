@@ -18,9 +18,10 @@ from dqlite_py import lexer
 from dqlite_py.sqlite import functions
 from dqlite_py.sqlite.change_log import ASKS, ChangeLog
 from dqlite_py.sqlite.columns import BLANK
-from dqlite_py.sqlite.connection_state import SWITCHES, StateInForce
+from dqlite_py.sqlite.connection_state import DATA_VERSION, SWITCHES, StateInForce
 from dqlite_py.sqlite.haste import Haste
 from dqlite_py.sqlite.renewal import Schema
+from dqlite_py.sqlite.schema_identity import SchemaIdentity
 from dqlite_py.sqlite.touched import KEPT_MAX, Touched
 
 _COMPILED_BYTES_MAX: Final = 16_384  # of a text that apsw keeps compiled
@@ -64,8 +65,11 @@ _TEMPORARIES: Final = (
 )
 
 
+_NAME: Final = r"""["'`\[]?({})["'`\]]?"""
 _PRAGMA: Final = re.compile(
-    rf"{BLANK}pragma\s+(?:main\s*\.\s*)?(\w+)\s*+([=(].*)?[\s;]*", re.IGNORECASE | re.DOTALL
+    rf"{BLANK}pragma\b{BLANK}(?:{_NAME.format('?:main')}{BLANK}\.{BLANK})?"
+    rf"{_NAME.format('[a-z_]++')}{BLANK}([=(][^;]*+)?(?:{BLANK};)*+{BLANK}(?:--[^\n]*)?",
+    re.IGNORECASE | re.DOTALL,
 )
 _VACUUM: Final = re.compile(rf"{BLANK}vacuum(?:\s+main)?[\s;]*", re.IGNORECASE | re.DOTALL)
 # Pragmas that only tune: how a member works is for whoever runs it. These tell what holds, as they
@@ -92,6 +96,7 @@ _INSTEAD: Final = {
     "database_list": "SELECT 0 AS seq, 'main' AS name, '' AS file",
     "table_list": f"SELECT * FROM pragma_table_list WHERE name NOT GLOB '{OURS}*'",  # noqa: S608
     "change_log": ASKS,
+    "data_version": f"SELECT data_version FROM {DATA_VERSION}",  # noqa: S608
     "shrink_memory": _WITHOUT_EFFECT,
     # As without a write-ahead log: the server sees to its own.
     "wal_checkpoint": "SELECT 0 AS busy, -1 AS log, -1 AS checkpointed",
@@ -171,6 +176,7 @@ class Guard:
     __slots__ = (
         "_known",
         "_log",
+        "_own_questions",
         "_parameters",
         "_schema",
         "haste",
@@ -178,19 +184,23 @@ class Guard:
         "questions",
         "refusal",
         "savepoints",
+        "schema_token",
         "state",
         "stops",
         "text",
         "touched",
     )
 
-    def __init__(self, state: StateInForce) -> None:
+    def __init__(self, connection: apsw.Connection) -> None:
+        self._own_questions = 0  # authorizer calls for the server's statements
+        # Valid only while ``on`` is false.
+        self.schema_token = SchemaIdentity(connection, lambda: self._own_questions).token
         self._known: dict[str, Touched] = {}  # of statements, by their text; the latest last
         self.touched = Touched()  # by the statement that runs, or did last
-        self._schema = Schema()
+        self._schema = Schema(self.schema_token)
         self._parameters: Any = ()
         self._log: ChangeLog | None = None
-        self.state = state
+        self.state = StateInForce(connection)
         self.on = False
         self.questions = 0  # that it was asked about users' statements
         self.savepoints = False  # whether users may set and release them
@@ -247,7 +257,7 @@ class Guard:
         """Return the connection's guard, set up when first asked for."""
         guard = connection.authorizer
         if not isinstance(guard, Guard):
-            guard = cls(StateInForce(connection))
+            guard = cls(connection)
             connection.authorizer = guard
             functions.register(connection, guard)
             connection.limit(apsw.SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)
@@ -262,7 +272,7 @@ class Guard:
     def log_of(self, connection: apsw.Connection) -> ChangeLog | None:
         """Return what writes down the changes of a request or transaction's next statement."""
         if self._log is None:
-            self._log = ChangeLog(connection, self.state.unseen)
+            self._log = ChangeLog(connection, self.state.unseen, self.schema_token)
         return self._log if self._log.begin() else None
 
     def __call__(
@@ -275,14 +285,13 @@ class Guard:
     ) -> int:
         """Return SQLite's OK or DENY; see sqlite3_set_authorizer for what the arguments say."""
         if not self.on:
+            self._own_questions += 1
             return apsw.SQLITE_OK
         self.questions += 1
         refusal = self._judge(operation, first or "", second or "", database)
         if refusal:
             self.refusal = refusal
             return apsw.SQLITE_DENY
-        if operation == apsw.SQLITE_CREATE_VTABLE:
-            self._schema.forget()
         self.touched.note(operation, first or "")
         return apsw.SQLITE_OK
 
@@ -316,6 +325,12 @@ class Guard:
         if operation == apsw.SQLITE_CREATE_VTABLE and second.lower() not in _MODULES:
             return f"virtual tables of module {second} are not replicated"
         return ""
+
+
+def schema_token(connection: object) -> int:
+    """Return a number that identifies the schema that a session sees; see ``schema_identity``."""
+    assert isinstance(connection, apsw.Connection)
+    return Guard.of(connection).schema_token()
 
 
 def _judge_pragma(name: str, argument: str) -> str:

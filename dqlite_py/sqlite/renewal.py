@@ -12,7 +12,7 @@ An expression is beyond doubt if it can not turn a number into a text, or a text
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import apsw
@@ -267,28 +267,27 @@ def _compute_again(
 class Schema:
     """What a connection knows of the schema, as long as that stays as it is."""
 
-    __slots__ = ("_doubtful_pages", "_version", "asks_changes", "has_virtual")
+    __slots__ = ("_doubtful_pages", "_schema_token", "_token", "asks_changes", "has_virtual")
 
-    def __init__(self) -> None:
-        self._version = -1
+    def __init__(self, schema_token: Callable[[], int]) -> None:
+        """The cache is rebuilt whenever ``schema_token`` changes; see ``schema_identity``."""
+        self._schema_token = schema_token
+        self._token: int | None = None
         self._doubtful_pages: frozenset[int] = frozenset()
         self.has_virtual = False  # tables, which read and write others by themselves
         self.asks_changes = False  # within a trigger, perhaps
 
     def look(self, session: Connection) -> None:
         """Know the schema as the session's transaction sees it."""
-        ((version,),) = session.execute("PRAGMA schema_version")
-        if version != self._version:
+        token = self._schema_token()
+        if token != self._token:
+            self._token = None  # an error below must not leave a half-built cache valid
             self.has_virtual = bool(session.execute(_VIRTUAL).fetchall())
             self.asks_changes = bool(session.execute(_ASKS_CHANGES).fetchall())
             self._doubtful_pages = frozenset(
                 () if is_stamped(session) else (one.root_page for one in doubtful(session))
             )
-            self._version = version
-
-    def forget(self) -> None:
-        """Look anew next time: a schema that was taken back may have had the next one's version."""
-        self._version = -1
+            self._token = token
 
     def needs_leader(self, session: Connection, sql: str, parameters: Any) -> bool:
         """Tell whether a statement uses an index that another version of SQLite has filled."""

@@ -65,7 +65,7 @@ class FakeDatabase:
     def begin(self, asked: sql_pb2.TransactRequest.Begin | None = None) -> None:
         self._session.execute("BEGIN IMMEDIATE")
         if asked is not None:
-            state = values.writing_state(asked)
+            state = values.writing_state(asked, 2 * self.entry)
             Statements(self._session, is_late=bool, result_bytes_max=0, state=state)
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import apsw
@@ -9,6 +10,7 @@ import pytest
 
 from dqlite_py.sqlite import renewal
 from dqlite_py.sqlite.connections import SQLITE_VERSION
+from dqlite_py.sqlite.guard import schema_token
 from tests.kit.older_sqlite import require_older_sqlite, run_on_older
 
 TABLE = """CREATE TABLE t(id INTEGER PRIMARY KEY, r REAL, name TEXT, state TEXT, gone DATE, length,
@@ -129,7 +131,7 @@ def test_a_query_is_the_leaders_if_it_uses_what_another_version_filled() -> None
     session = apsw.Connection(":memory:")
     session.execute(TABLE)
     session.execute("CREATE INDEX i ON t(r || '')")
-    schema = renewal.Schema()
+    schema = renewal.Schema(partial(schema_token, session))
     uses, spares = "SELECT id FROM t WHERE r || '' = ?", "SELECT id FROM t WHERE r = ?"
     schema.look(session)
     assert schema.needs_leader(session, uses, ("0.3",))

@@ -83,7 +83,7 @@ REFUSED = {
     "PRAGMA writable_schema = 1": "set by the server",
     "PRAGMA case_sensitive_like = ON": "set by the server",
     "SELECT file FROM pragma_database_list": "not for users",
-    "PRAGMA /**/ database_list": "not for users",
+    "PRAGMA database_list(1)": "not for users",
     f"CREATE TABLE {OURS}x(a)": "the server's",
     f"SELECT * FROM {OURS}requests": "the server's",
     f"DROP TABLE {OURS}requests": "the server's",
