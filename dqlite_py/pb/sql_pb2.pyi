@@ -613,6 +613,7 @@ class TransactRequest(_message.Message):
         READS_FIELD_NUMBER: _builtins.int
         ANEW_FIELD_NUMBER: _builtins.int
         PACKS_ROWS_FIELD_NUMBER: _builtins.int
+        IMPLICIT_FIELD_NUMBER: _builtins.int
         database: _builtins.str
         timeout_ms: _builtins.int
         """How long its client may think while others wait; 0: as long as the server allows."""
@@ -621,6 +622,10 @@ class TransactRequest(_message.Message):
         """It was lost with its leader and is run again under a new key: a new leader gives it the first turn."""
         packs_rows: _builtins.bool
         """Its client takes `packed_rows`, and messages of 20 MiB."""
+        implicit: _builtins.bool
+        """The driver began the transaction for its first statement. If that statement does not compile,
+        the transaction ends with the error, because Python's sqlite3 would not have begun one.
+        """
         @_builtins.property
         def connection(self) -> Global___Connection:
             """Without it foreign keys are enforced."""
@@ -639,10 +644,11 @@ class TransactRequest(_message.Message):
             reads: _abc.Iterable[Global___Read] | None = ...,
             anew: _builtins.bool = ...,
             packs_rows: _builtins.bool = ...,
+            implicit: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["anew", b"anew", "connection", b"connection", "database", b"database", "idempotency_key", b"idempotency_key", "packs_rows", b"packs_rows", "reads", b"reads", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["anew", b"anew", "connection", b"connection", "database", b"database", "idempotency_key", b"idempotency_key", "implicit", b"implicit", "packs_rows", b"packs_rows", "reads", b"reads", "timeout_ms", b"timeout_ms"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -74,6 +74,7 @@ class _Open:
     may_read: bool  # whether its client sees rows
     packs_rows: bool
     version: int  # of the database when the transaction began
+    is_tentative: bool  # it ends if its first statement does not compile
     writes: bool = False
     tables: Tables = NONE  # that it may have changed
 
@@ -220,6 +221,7 @@ class Transactions:
             sees_rows,
             asked.packs_rows,
             2 * newest,
+            asked.implicit,
         )
         assert isinstance(held.machine, SqlMachine)
         holds = bool(asked.reads) and held.machine.changes.hold(asked.reads)
@@ -281,7 +283,11 @@ class Transactions:
             except StatementError:
                 if statements.failed_halfway:  # the runs before the one that was refused
                     found.wrote(statements.touched().writes)
+                found.is_tentative = found.is_tentative and not statements.compiles(
+                    request.execute.sql
+                )
                 raise
+            found.is_tentative = False
             if result.writes:
                 found.wrote(result.tables)
             return values.result(result, packs_rows=found.packs_rows)
@@ -289,8 +295,9 @@ class Transactions:
         try:
             return pb.TransactResponse(result=await held.run(job), open=True)
         except StatementError as error:
-            if error.code == INTERNAL:
-                held.abandon()  # nobody can say what it has done
+            # After an internal error, the effects of the statement are unknown.
+            if error.code == INTERNAL or found.is_tentative:
+                held.abandon()
             told = values.statement_error(work.why(error))
             return pb.TransactResponse(error=told, open=not held.over)
         except TransactionEnded:

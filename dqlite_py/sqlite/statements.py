@@ -252,6 +252,17 @@ class Statements:
         if not changes or self._guard.state.total_changes() != start:
             self._guard.state.counted(changes)
 
+    def compiles(self, sql: str) -> bool:
+        """Return False for an INSERT, UPDATE or DELETE that fails before it runs."""
+        try:
+            if _COUNTED.match(sql):  # a pragma can take effect when it is compiled
+                described(self._connection, sql, (), USERS)
+        except apsw.SQLError:
+            return False
+        except (apsw.BindingsError, ValueError):
+            pass  # SQLite accepts the statement; only its parameters or its text are wrong
+        return True
+
     def touched(self) -> Touched:
         """Return what the present or last statement touches, once it has begun to run."""
         return self._guard.settled(self._connection)

@@ -1,0 +1,166 @@
+"""Runs one random program on a cluster and on ``sqlite3``, and fails at the first difference."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import ExitStack, closing
+from random import Random
+
+import dqlite_py
+from tests.changes.replica_of_feed import apply
+from tests.programs.contents import TABLES, assert_same, contents, typed
+from tests.programs.generator import COMMIT, ROLLBACK, WORDS, Generator, Step, perform
+
+TIMEOUT_S = 60
+LAST_CHANGE = "CREATE TABLE the_end(a)"
+REPLAYED_BYTES = 3 << 20  # the driver may be unable to replay a larger transaction
+
+
+class Client:
+    """A connection to the cluster, its twin on the model, and a generator of steps for both."""
+
+    def __init__(self, stack, url, path, random):
+        level = random.choice(("DEFERRED", None))
+        self.real = dqlite_py.connect(url, isolation_level=level, timeout=TIMEOUT_S)
+        stack.callback(self.real.close)
+        self.model = stack.enter_context(
+            closing(sqlite3.connect(path, isolation_level=level, cached_statements=0))
+        )
+        self.model.execute("PRAGMA synchronous = OFF")
+        self.generator = Generator(random, self.model)
+        self.versions = self.data_versions()
+        self.others_were_active = False
+
+    def data_versions(self):
+        return [end.execute("PRAGMA data_version").fetchone()[0] for end in (self.real, self.model)]
+
+
+class Comparison:
+    """Two clients on different members take turns, between transactions, on one database."""
+
+    def __init__(self, cluster, directory, seed, *, kills):
+        self._cluster, self._seed, self._kills = cluster, seed, kills
+        self._path = directory / f"model{seed}.sqlite"
+        self._random = Random(seed)
+        self._history = []
+        self._transaction_bytes = 0
+        self._stack = ExitStack()
+        self._clients = []
+
+    def run(self, length):
+        """Run about ``length`` steps, then check the members, the feed, a dump and a restore."""
+        with self._stack:
+            admin = self._connect("")
+            admin.execute("PRAGMA change_log = ON")
+            feed = self._stack.enter_context(closing(admin.changes()))
+            self._clients = [
+                Client(self._stack, self._url(""), self._path, self._random) for _ in range(2)
+            ]
+            try:
+                while len(self._history) < length:
+                    self._take_turn(self._random.choice(self._clients))
+                self._check_copies(admin, feed)
+            except Exception as error:
+                error.add_note("\n".join([f"seed {self._seed}, last steps:", *self._history[-25:]]))
+                raise
+        self._path.unlink()
+
+    def _url(self, suffix, endpoints=None):
+        endpoints = endpoints or self._random.sample(self._cluster.endpoints, 3)
+        return f"dqlite://{','.join(endpoints)}/p{self._seed}{suffix}?create=true"
+
+    def _connect(self, suffix, endpoints=None):
+        url = self._url(suffix, endpoints)
+        connection = dqlite_py.connect(url, autocommit=True, timeout=TIMEOUT_S)
+        return self._stack.enter_context(closing(connection))
+
+    def _take_turn(self, client):
+        # With a stale schema or statement, sqlite3 begins a transaction before it finds an error.
+        client.model.execute("SELECT 1 FROM sqlite_schema").fetchall()
+        for _ in range(self._random.randrange(1, 20)):
+            for step in client.generator.steps():
+                self._compare(client, step)
+                if self._random.random() < 0.01:
+                    self._change_leader()
+            if self._random.random() < 0.1:
+                self._check_data_version(client)
+        if client.model.in_transaction and self._random.random() < 0.1:
+            self._check_dump(client.real, contents(client.model, WORDS))
+            self._transaction_bytes += REPLAYED_BYTES
+        self._compare(client, Step(COMMIT))
+        self._compare(client, Step(ROLLBACK))  # a deferred foreign key may have failed the commit
+
+    def _compare(self, client, step):
+        self._history.append(f"client {self._clients.index(client)}: {step!r}")
+        for other in self._clients:
+            other.others_were_active |= other is not client
+        found, expected = perform(client.real, step), perform(client.model, step)
+        if found != expected:
+            raise AssertionError(f"cluster: {found!r:.1000}\nsqlite3: {expected!r:.1000}")
+        step_bytes = len(repr(step.parameters)) + len(repr(found)) + 1000
+        is_open = client.model.in_transaction
+        self._transaction_bytes = self._transaction_bytes + step_bytes if is_open else 0
+
+    def _change_leader(self):
+        if self._transaction_bytes > REPLAYED_BYTES:
+            return
+        cluster = self._cluster
+        leader = cluster.wait_leader()
+        others = [member for member in cluster.members if member is not leader]
+        if self._kills and self._random.random() < 0.1:
+            self._history.append("the leader is killed")
+            leader.kill()
+            cluster.wait_leader(others)
+            leader.restart()
+        else:
+            self._history.append("the leadership moves")
+            cluster.let_lead(self._random.choice(others))
+        for client in self._clients:
+            client.others_were_active = True  # a new leader may write, and a commit may be retried
+
+    def _check_data_version(self, client):
+        before, client.versions = client.versions, client.data_versions()
+        changed, model_changed = (
+            old != new for old, new in zip(before, client.versions, strict=True)
+        )
+        assert changed or not model_changed, "data_version missed another connection's commit"
+        assert client.others_were_active or not changed, "data_version changed by itself"
+        client.others_were_active = False
+
+    def _check_copies(self, admin, feed):
+        model = self._clients[0].model
+        for end in (admin, model):
+            end.execute(LAST_CHANGE)
+        model.commit()
+        expected = contents(model, WORDS)
+        for endpoint in self._cluster.endpoints:
+            member = self._connect("", [endpoint])
+            assert_same(contents(member, WORDS), expected, f"member {endpoint}")
+            assert member.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+        self._check_feed(feed, model)
+        self._check_dump(admin, expected)
+        copy = self._connect("copy")
+        admin.backup(copy)
+        assert_same(contents(copy, WORDS), expected, "backup and restore")
+        copy.restore(model)
+        assert_same(contents(copy, WORDS), expected, "restore of the model")
+
+    def _check_dump(self, connection, expected):
+        with closing(sqlite3.connect(":memory:")) as copy:
+            copy.executescript("\n".join(connection.iterdump()))
+            assert_same(contents(copy, WORDS), expected, "dump")
+
+    def _check_feed(self, feed, model):
+        with closing(sqlite3.connect(":memory:", isolation_level=None)) as copy:
+            for event in feed:
+                apply(copy, event.changes)
+                if any(change.get("sql") == LAST_CHANGE for change in event.changes):
+                    break
+            assert_same(_ordinary_rows(copy), _ordinary_rows(model), "copy from the feed")
+
+
+def _ordinary_rows(connection):
+    """Return what a feed carries: it omits virtual tables, and the rowids of tables with a key."""
+    tables = [name for name, kind, _ in connection.execute(TABLES).fetchall() if kind == "table"]
+    rows = {name: typed(connection.execute(f"SELECT * FROM {name}")) for name in tables}
+    return {name: sorted(found, key=repr) for name, found in rows.items()}

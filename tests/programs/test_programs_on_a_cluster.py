@@ -1,0 +1,39 @@
+"""Random programs behave on a cluster with leader changes as they do on sqlite3.
+
+``PROGRAM_SEED`` sets the first seed of the long run, ``PROGRAM_MINUTES`` its duration.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import closing
+from itertools import count
+
+import pytest
+
+from dqlite_py.pb import sql_pb2 as pb
+from tests.kit.sql_client import SqlClient
+from tests.programs.comparison import Comparison
+
+pytestmark = pytest.mark.process
+
+STEPS = 300
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_random_program_matches_sqlite3(cluster, tmp_path, seed):
+    Comparison(cluster, tmp_path, seed, kills=False).run(STEPS)
+
+
+@pytest.mark.long
+def test_many_random_programs_match_sqlite3_while_leaders_are_killed(cluster, tmp_path):
+    end_s = time.monotonic() + 60 * float(os.environ.get("PROGRAM_MINUTES", "5"))
+    for seed in count(int(os.environ.get("PROGRAM_SEED", "100"))):
+        print(f"seed {seed}")
+        Comparison(cluster, tmp_path, seed, kills=True).run(STEPS)
+        with closing(SqlClient(cluster.endpoints[0])) as client:
+            for name in (f"p{seed}", f"p{seed}copy"):
+                client.call("DropDatabase", pb.DropDatabaseRequest(name=name))
+        if time.monotonic() > end_s:
+            break
