@@ -9,7 +9,6 @@ from typing import Any, Literal, Self, TypeVar
 
 from dqlite_py.client.blob import AsyncBlob
 from dqlite_py.client.connection import CursorState, RowFactory
-from dqlite_py.client.exceptions import IntegrityError
 from dqlite_py.client.feed import AsyncFeed
 from dqlite_py.client.rows import Rows
 from dqlite_py.client.session import Session, Values
@@ -90,7 +89,7 @@ class AsyncConnection:
         await self.session.interrupt()
 
     async def commit(self) -> None:
-        """Make the open transaction last. Raises TransactionLost or OutcomeUnknown."""
+        """Commit the open transaction; see ``Connection.commit``."""
         async with self.turn:
             await self.session.commit()
 
@@ -117,8 +116,9 @@ class AsyncConnection:
             return False
         try:
             await self.commit()
-        except IntegrityError:
-            await self.rollback()
+        except BaseException:
+            if self.in_transaction and not self.session.closed:
+                await self.rollback()
             raise
         return False
 

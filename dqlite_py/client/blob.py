@@ -12,6 +12,7 @@ from dqlite_py.client.exceptions import OperationalError, ProgrammingError
 from dqlite_py.client.pragmas import ERROR, READONLY
 from dqlite_py.client.session import REQUEST_MAX_BYTES, Session
 from dqlite_py.client.statements import quoted
+from dqlite_py.client.values import Verbatim
 from dqlite_py.pb import sql_pb2
 
 NOBODY_ELSE: AbstractAsyncContextManager[None] = nullcontext()
@@ -61,13 +62,14 @@ class AsyncBlob:
         left = self._size - self._position
         end = self._position + (left if length < 0 else min(length, left))
         pieces = []
-        while self._position < end:
-            count = min(end - self._position, REQUEST_MAX_BYTES)
+        for start in range(self._position, end, REQUEST_MAX_BYTES):
+            count = min(end - start, REQUEST_MAX_BYTES)
             query = f"SELECT substr({self._column}, ?, ?)"
-            (piece,) = await self._ask(query, self._position + 1, count, self._at.rowid)
+            (piece,) = await self._ask(query, start + 1, count, self._at.rowid)
             pieces.append(piece)
-            self._position += count
-        return b"".join(pieces)
+        data = b"".join(pieces)
+        self._position = end  # last, so that an interrupted read can be repeated
+        return data
 
     async def write(self, data: bytes) -> None:
         """Overwrite what is at the position. Raises ValueError if it would grow."""
@@ -117,8 +119,9 @@ class AsyncBlob:
             yield request
 
     async def _ask(self, query: str, *values: Any) -> tuple[Any, ...]:
+        parameters = [Verbatim(value) for value in values]
         async with self._turn:
-            rows = await self._session.execute(f"{query} {self._query}", values)
+            rows = await self._session.execute(f"{query} {self._query}", parameters)
         found = await rows.take()
         if not found or found[0][0] is None:
             raise OperationalError(f"no such rowid: {self._at.rowid}", ERROR, "SQLITE_ERROR")

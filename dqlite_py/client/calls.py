@@ -164,7 +164,7 @@ class Call:
             try:
                 if left_s <= 0:
                     raise TimeoutError
-                self.exchange.feed(await self.line.read(left_s))
+                data = await self.line.read(left_s)
             except TimeoutError:
                 if left_s < patience_s:
                     self.exchange.usable = False  # a new connection shows whether the server hangs
@@ -175,6 +175,7 @@ class Call:
                 self._broke(error)
                 return
             else:
+                self.exchange.feed(data)
                 if self.exchange.output:
                     await self._flush()
                 return
@@ -332,12 +333,11 @@ class CallWire:
         while self._idle:
             line, exchange = self._idle.pop()
             try:
-                while exchange.usable:
-                    exchange.feed(await line.read(0))  # a farewell, perhaps
-            except TimeoutError:
-                return line, exchange
-            except OSError:
-                exchange.usable = False
+                if await _is_reusable(line, exchange):
+                    return line, exchange
+            except BaseException:
+                line.close()
+                raise
             line.close()
         return await self._connect()
 
@@ -406,6 +406,17 @@ class CallWire:
         finally:
             if line is not None:
                 line.close()
+
+
+async def _is_reusable(line: Line, exchange: Exchange) -> bool:
+    """Process what arrived on an idle connection, such as GOAWAY; return whether it is usable."""
+    while exchange.usable:
+        try:
+            data = await line.read(0)
+        except OSError as error:
+            return isinstance(error, TimeoutError)
+        exchange.feed(data)
+    return False
 
 
 def _tls_greeting() -> bytes:

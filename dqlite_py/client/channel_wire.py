@@ -26,6 +26,7 @@ class ChannelStream:
 
     def __init__(self) -> None:
         self._requests: SimpleQueue[Message | None] = SimpleQueue()
+        self._cancelled = False
         self.call: Any = None
 
     def requests(self) -> Iterator[Message]:
@@ -38,13 +39,19 @@ class ChannelStream:
 
     async def receive(self) -> Any:
         """Block until the next response, None at the end."""
+        if self._cancelled:
+            raise CallFailed("CANCELLED", "the call was given up")
         try:
             return next(self.call, None)
         except grpc.RpcError as error:
             raise _failure(error) from None
+        except BaseException:
+            self.cancel()  # the next caller would receive this caller's response
+            raise
 
     def cancel(self) -> None:
         """End the call and the thread that waits for requests."""
+        self._cancelled = True
         self._requests.put(None)
         self.call.cancel()
 

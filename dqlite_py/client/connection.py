@@ -328,7 +328,10 @@ class Connection:
         self._run(self.session.interrupt())  # out of turn
 
     def commit(self) -> None:
-        """Make the open transaction last. Raises TransactionLost or OutcomeUnknown."""
+        """Commit the open transaction. Raises TransactionLost or OutcomeUnknown.
+
+        After an interrupted call, another call completes the commit or reports why it cannot.
+        """
         self.run(self.session.commit())
 
     def rollback(self) -> None:
@@ -353,8 +356,9 @@ class Connection:
             return False
         try:
             self.commit()
-        except exceptions.IntegrityError:
-            self.rollback()
+        except BaseException:
+            if self.in_transaction and not self.closed:
+                self.rollback()
             raise
         return False
 

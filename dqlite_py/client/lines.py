@@ -9,6 +9,7 @@ import socket
 import ssl
 import struct
 import sys
+import time
 from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Any, Protocol
@@ -17,6 +18,7 @@ from weakref import finalize
 from dqlite_py.client import forks
 from dqlite_py.client.exceptions import InterfaceError
 from dqlite_py.client.settings import Settings
+from dqlite_py.client.wire import raise_if_callers
 
 PORT_MAX = 65535
 # Whether the system keeps the time of a socket. Where a long has 32 bits, a time may have 64.
@@ -142,8 +144,12 @@ class BlockingLine:
             raise TimeoutError
         if timeout_s != self._timeout_s:
             self._set_timeout(timeout_s)
+        started_s = time.monotonic()
         try:
             return self._socket.recv(READ_BYTES)
+        except TimeoutError as error:
+            raise_if_callers(error, started_s, timeout_s)
+            raise
         except (BlockingIOError, ssl.SSLWantReadError):
             raise TimeoutError from None
 
@@ -162,7 +168,12 @@ class BlockingLine:
         if self._timeout_s < WRITE_MIN_S and not self._waits_itself:
             self._socket.settimeout(WRITE_MIN_S)
             self._timeout_s = WRITE_MIN_S
-        self._socket.sendall(data)
+        started_s = time.monotonic()
+        try:
+            self._socket.sendall(data)
+        except TimeoutError as error:
+            raise_if_callers(error, started_s, self._socket.gettimeout())
+            raise
 
     async def drain(self) -> None:
         """Do nothing: ``write`` has waited."""
@@ -182,12 +193,20 @@ def blocking_dial(settings: Settings) -> Dial:
     context = tls_context(settings)
 
     async def dial(address: str, timeout_s: float, *, plain: bool = False) -> Line:
+        started_s = time.monotonic()
+        try:
+            return connect(address, timeout_s, plain=plain)
+        except TimeoutError as error:
+            raise_if_callers(error, started_s, timeout_s)
+            raise
+
+    def connect(address: str, timeout_s: float, *, plain: bool) -> Line:
         host, port = _parted(address)
         connected = socket.create_connection((host, port), timeout_s)
-        _set_up(connected)
-        if context is None or plain:
-            return BlockingLine(connected)
         try:
+            _set_up(connected)
+            if context is None or plain:
+                return BlockingLine(connected)
             return BlockingLine(context.wrap_socket(connected, server_hostname=host))
         except BaseException:
             connected.close()

@@ -74,7 +74,12 @@ class Rows:
     async def arrive(self, count: int | None = None) -> None:
         """Wait until ``count`` rows, or all, are here. Raises as ``take`` does."""
         while self._stream is not None and (count is None or len(self._here) < count):
-            await self._receive(self._stream)
+            try:
+                await self._receive(self._stream)
+            except BaseException:
+                if self._stream is not None:
+                    self._stream.cancel()  # a chunk may be missing, so the next fetch must fail
+                raise
 
     def take_here(self) -> tuple[Any, ...] | None:
         """Return the next row if it has arrived already."""

@@ -9,10 +9,10 @@ write from an old snapshot.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 from uuid import uuid4
 
 from dqlite_py.client import databases, statements
@@ -20,9 +20,11 @@ from dqlite_py.client.exceptions import (
     CLOSED,
     TIMED_OUT,
     DataError,
+    Error,
     IntegrityError,
     NotSupportedError,
     OperationalError,
+    OutcomeUnknown,
     ProgrammingError,
     TransactionLost,
     changed_meanwhile,
@@ -52,6 +54,7 @@ from dqlite_py.pb import sql_pb2
 if TYPE_CHECKING:
     import grpc
 
+T = TypeVar("T")
 Values = Sequence[Any] | Mapping[str, Any]
 Dial = Callable[[str], "grpc.Channel"]
 
@@ -64,6 +67,7 @@ VERSION_OLD_S = 20.0
 SAVEPOINTS = {"SAVEPOINT", "RELEASE", "ROLLBACK TO"}
 STREAMED_MAX = 256  # queries of which it is remembered
 REPEATED_MAX = 256
+KEY_TOO_OLD = "the idempotency key is too old"
 NOTHING = sql_pb2.Statement(sql="SELECT 1")
 
 
@@ -99,11 +103,15 @@ class Session:
         self.trace: Callable[[str], Any] = _untold  # is told of each statement
         self.kept = Kept(settings.foreign_keys)
         self.text_factory: Any = str  # makes texts of rows, from UTF-8 unless it is str
+        # For frameworks that end every transaction themselves: unless autocommit is on, releasing
+        # the outermost savepoint does not commit, although it does in sqlite3.
+        self.release_commits = True
         self._transaction: Transaction | None = None
         self._savepoints: list[str] | None = None  # that are open, if one has begun it
         self._reads = Reads()  # which the transaction to come rests on
         self._rests_on = Reads()  # and the open one
         self._key = ""  # of the newest request or transaction that writes
+        self._abandoned_key = ""  # of an interrupted Execute request that may still be in flight
         self._streamed: set[int] = set()  # hashes of queries with answers too long for one message
         self._repeated: dict[str, Repeated] = {}  # queries with short answers
         self._newest_version = 0  # that this client knows of, and when it was told
@@ -151,7 +159,11 @@ class Session:
         repeated = self._repeated.get(sql)
         if repeated is not None and self._reads_alone():
             wanted = self.consistency if consistency is None else Consistency.parse(consistency)
-            return await self._repeat(repeated, sql, values, wanted)
+            try:
+                return await self._repeat(repeated, sql, values, wanted)
+            except BaseException:
+                self._repeated.pop(sql, None)  # an interruption may have left it half updated
+                raise
         statement = _statement(sql)
         if type(values) is not tuple or values:
             names = () if type(values) in SEQUENCES else statements.parameter_names(sql)
@@ -177,7 +189,22 @@ class Session:
             return await self._query(statement, wanted)
         if not reads:
             self.kept.check_writes()
-        return of_result(await self._run(verb, [statement]), verb)
+        return of_result(await self._guarded(self._run(verb, [statement])), verb)
+
+    async def _guarded(self, operation: Awaitable[T]) -> T:
+        """Await an operation, and abort the open transaction if the operation is interrupted.
+
+        Any exception other than the driver's own is an interruption: a cancellation, or whatever a
+        signal handler raises. The transaction may then hold any part of the operation.
+        """
+        try:
+            return await operation
+        except Error:
+            raise
+        except BaseException:
+            if self._transaction is not None:
+                self._transaction.abort()
+            raise
 
     def _reads_alone(self) -> bool:
         """Tell whether a query belongs to no transaction."""
@@ -194,7 +221,7 @@ class Session:
         pieces = list(_pieces(sql, runs))
         if not pieces:
             return Rows(changed=0)
-        rows = of_result(await self._run(verb, pieces), verb)
+        rows = of_result(await self._guarded(self._run(verb, pieces)), verb)
         rows.last_insert_rowid = None
         return rows
 
@@ -207,6 +234,9 @@ class Session:
         self._check_usable()
         await self.commit()
         parts = [part for part in statements.split(script) if statements.verb(part)]
+        await self._guarded(self._run_script(parts))
+
+    async def _run_script(self, parts: Sequence[str]) -> None:
         before, self.autocommit = self.autocommit, True
         try:
             if any(statements.verb(part) in {*CONTROL, *SAVEPOINTS} for part in parts):
@@ -243,25 +273,36 @@ class Session:
         """Overwrite parts of a blob, in the open transaction or all in one of their own."""
         self._check_usable()
         self.kept.check_writes()
-        alone = self._transaction is None
-        if alone:
-            await self.begin()
-        try:
+
+        async def write() -> None:
             for piece in pieces:
                 await self._ask(Request(write_blob=piece))
-        except BaseException:
-            if alone and self.autocommit:
-                await self.rollback()
-            raise
-        if alone and self.autocommit:
-            await self.commit()
 
-    async def begin(self, first: Sequence[Request] = ()) -> None:
-        """Begin a transaction on the leader and send it its first requests."""
+        alone = self._transaction is None and self.autocommit
+        await self._guarded(self._in_own_transaction(write) if alone else write())
+
+    async def _in_own_transaction(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Run an operation in a transaction that ends with it, whatever the outcome."""
+        try:
+            await self.begin()
+            result = await self._guarded(operation())
+            await self.commit()
+        except BaseException:
+            await self.rollback()
+            raise
+        return result
+
+    async def begin(self) -> None:
+        """Begin a transaction on the leader."""
         if self._transaction is not None:
             text = "cannot start a transaction within a transaction"
             raise OperationalError(text, ERROR, "SQLITE_ERROR")
+        await self._guarded(self._begin())
+
+    async def _begin(self, first: Request | None = None) -> None:
+        """Begin a transaction, and send its first request with Begin."""
         self._savepoints = None
+        await self._fence_abandoned_write()
         database, key = self.settings.database, await self._new_key()
         begin = Request.Begin(
             database=database,
@@ -270,15 +311,40 @@ class Session:
             reads=self._reads.messages(),
             packs_rows=True,
         )
+        transaction = await self._start(begin, first)
+        self._rests_on, self._reads = self._reads, Reads()
+        self._transaction = transaction  # so that the caller has to roll back if it is lost
+        await self._see_what_it_rests_on(transaction)
+
+    async def _start(self, begin: Request.Begin, first: Request | None = None) -> Transaction:
         try:
-            transaction = await Transaction.start(self.servers, begin, first)
+            return await Transaction.start(self.servers, begin, first)
         except OperationalError as error:
             if str(error).startswith(TIMED_OUT):  # the server could not let it begin
                 raise locked(TIMED_OUT) from None
             raise
-        self._rests_on, self._reads = self._reads, Reads()
-        self._transaction = transaction  # so that the caller has to roll back if it is lost
-        await self._see_what_it_rests_on(transaction)
+
+    async def _fence_abandoned_write(self) -> None:
+        """Ensure that an interrupted autocommit write cannot take effect after the next write.
+
+        A stalled server may still hold its request. Committing an empty transaction under the same
+        idempotency key makes the leader refuse that request.
+        """
+        if not self._abandoned_key:
+            return
+        begin = Request.Begin(database=self.settings.database, idempotency_key=self._abandoned_key)
+        try:
+            fence = await self._start(begin)
+            try:
+                if fence.open:
+                    self.kept.committed(fence.version, await fence.commit())
+            finally:
+                fence.end()
+        except Error as error:
+            # A refusal of the key means that the write has happened, or is too old to be accepted.
+            if not (isinstance(error, ProgrammingError) or KEY_TOO_OLD in str(error)):
+                raise _fence_failed(error) from error
+        self._abandoned_key = ""
 
     async def _see_what_it_rests_on(self, begun: Transaction) -> None:
         """Raise TransactionLost if what was read before a transaction is no longer true."""
@@ -289,35 +355,40 @@ class Session:
             raise changed_meanwhile()
 
     async def commit(self) -> None:
-        """Commit the transaction if there is one. Raises as ``Transaction.commit`` does."""
+        """Commit the transaction if there is one. Raises as ``Transaction.commit`` does.
+
+        An interrupted call leaves the transaction in place, so that a retry reports its outcome.
+        """
         self._check_open()
-        transaction = self._transaction
         self._reads = Reads()
-        if transaction is None:
-            return
-        left_open: Transaction | None = None
-        try:
+        if self._transaction is not None:
             self.trace("COMMIT")
+            await self._guarded(self._commit(self._transaction))
+
+    async def _commit(self, transaction: Transaction) -> None:
+        try:
             if transaction.lost:
                 raise TransactionLost("the transaction was lost before; nothing was committed")
             for left in reversed(range(REPEATS_MAX)):
                 try:
-                    self.kept.committed(transaction.version, await transaction.commit())
-                    return
+                    version = await transaction.commit()
+                    break
                 except TransactionLost:
                     if not (left and transaction.repeatable):
-                        transaction.end()
                         raise
                     transaction = await self._anew(transaction)
-        except IntegrityError:  # of a deferred foreign key
-            transaction.lost = True  # if it stays so, its program has to roll back
-            left_open = transaction
+        except IntegrityError:
+            # SQLite leaves the transaction open when a deferred foreign key fails; servers end it.
             if transaction.repeatable:
-                with suppress(TransactionLost):  # SQLite leaves it open, to be mended
-                    left_open = await self._anew(transaction)
+                with suppress(TransactionLost):  # it stays lost, and the caller must roll back
+                    await self._anew(transaction)
             raise
-        finally:
-            self._transaction = left_open
+        except Error:
+            transaction.end()
+            self._transaction = None
+            raise
+        self._transaction = None
+        self.kept.committed(transaction.version, version)
 
     async def _anew(self, lost: Transaction) -> Transaction:
         """Return a transaction that its program can not tell from the one that was lost.
@@ -333,13 +404,16 @@ class Session:
         raise TransactionLost("the transaction was lost again and again; run it again")
 
     async def rollback(self) -> None:
-        """Undo the transaction if there is one."""
+        """Undo the transaction if there is one, unless an interrupted commit has taken effect."""
         self._check_open()
-        transaction, self._transaction = self._transaction, None
         self._reads = Reads()
+        transaction, self._transaction = self._transaction, None
         if transaction is not None:
-            self.trace("ROLLBACK")
-            await transaction.rollback()
+            try:
+                self.trace("ROLLBACK")
+                await transaction.rollback()
+            finally:
+                transaction.end()
 
     async def interrupt(self) -> None:
         """(any thread) End the statement that runs, be it here or on a server."""
@@ -373,7 +447,8 @@ class Session:
         """Run one statement, its parameters in pieces, and add up what it changed."""
         if self._transaction is None and verb == "SAVEPOINT":
             await self.begin()
-            self._savepoints = []
+            if self.release_commits or self.autocommit:
+                self._savepoints = []
         if self._transaction is None and verb in SAVEPOINTS:
             text = f"no such savepoint: {statements.savepoint(pieces[0].sql)}"
             raise OperationalError(text, ERROR, "SQLITE_ERROR")
@@ -407,14 +482,7 @@ class Session:
                     raise
             else:
                 return result
-        await self.begin()
-        try:
-            result = await self._in_transaction(pieces)
-            await self.commit()
-        except BaseException:
-            await self.rollback()
-            raise
-        return result
+        return await self._in_own_transaction(lambda: self._in_transaction(pieces))
 
     def _is_outermost(self, name: str) -> bool:
         """Tell whether the newest savepoint of this name has begun the open transaction."""
@@ -444,8 +512,9 @@ class Session:
                 total.total_changes += result.total_changes
                 total.last_insert_rowid = result.last_insert_rowid
                 total.changes = changed_last(result)
-        finally:
+        except Error:
             self._forget_ended()
+            raise
         return total
 
     async def _ask(self, request: Request) -> sql_pb2.Result:
@@ -454,7 +523,7 @@ class Session:
         If that is lost meanwhile, it and all that was asked before is run anew.
         """
         if self._transaction is None:
-            await self.begin([request])
+            await self._begin(request)
         else:
             await self._transaction.send(request)
         for left in reversed(range(REPEATS_MAX)):
@@ -476,15 +545,22 @@ class Session:
 
     async def _at_once(self, parts: Sequence[sql_pb2.Statement]) -> Sequence[sql_pb2.Result]:
         """Run statements as one transaction in one request."""
+        await self._fence_abandoned_write()
         request = sql_pb2.ExecuteRequest(
             database=self.settings.database,
             statements=parts,
             idempotency_key=await self._new_key(),
             connection=self.kept.state,
         )
-        response = await self.servers.ask(
-            EXECUTE, request, Effect.KEYED, lambda answer: str(answer.error.message)
-        )
+        try:
+            response = await self.servers.ask(
+                EXECUTE, request, Effect.KEYED, lambda answer: str(answer.error.message)
+            )
+        except Error:
+            raise
+        except BaseException:
+            self._abandoned_key = request.idempotency_key
+            raise
         if response.HasField("error"):
             raise from_statement(response.error)
         self._know(response.version)
@@ -587,8 +663,15 @@ class Session:
 
     def _check_usable(self) -> None:
         self._check_open()
-        if self._transaction is not None and self._transaction.lost:
+        if self._transaction is None:
+            return
+        if self._transaction.lost:
             raise TransactionLost("the transaction was lost before; roll back and run it again")
+        if self._transaction.commit_sent:
+            raise OutcomeUnknown(
+                "commit() was interrupted, and the transaction may have been committed. Call "
+                "commit() again to complete it, or rollback() to go on without knowing"
+            )
 
 
 CONTROL = {
@@ -597,6 +680,15 @@ CONTROL = {
     "END": Session.commit,
     "ROLLBACK": Session.rollback,
 }
+
+
+def _fence_failed(error: Error) -> OperationalError:
+    return OperationalError(
+        f"the statement was not run, because an earlier, interrupted write may still be in flight: "
+        f"{error}",
+        error.sqlite_errorcode,
+        error.sqlite_errorname,
+    )
 
 
 def _follow(verb: str, name: str, names: list[str]) -> None:

@@ -7,7 +7,6 @@ not tell the second transaction from the first, and goes on in it.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 from dqlite_py.client.exceptions import (
     INTERRUPTED,
     DatabaseError,
+    Error,
     IntegrityError,
     OperationalError,
     OutcomeUnknown,
@@ -32,6 +32,8 @@ Request = sql_pb2.TransactRequest
 
 # What is kept to be run anew; a transaction of more is lost with its leader.
 KEPT_MAX, KEPT_MAX_BYTES = 1000, 4 << 20
+BEGIN_SEQUENCE = 1
+MISMATCH = "the server's response belongs to another request"
 
 
 class Reads:
@@ -59,10 +61,11 @@ class Reads:
 
 
 class Transaction:
-    """Answers come in the order of the requests; ``open`` tells whether there can be more.
+    """A Transact call, with one request in flight at a time; ``open`` if it accepts more.
 
-    ``lost`` tells that it ended unforeseen, with all that its statements did. It may then be run
-    ``anew`` if it is ``repeatable``: one that a fork has left to the parent goes on there.
+    ``lost`` means that it ended unexpectedly and had no effect. It can then be replayed with
+    ``anew`` if it is ``repeatable``; one that a fork left to the parent process is not.
+    ``commit_sent`` means that it may have been committed.
     """
 
     def __init__(
@@ -74,34 +77,40 @@ class Transaction:
         self.open = True
         self.lost = False
         self.repeatable = True
+        self.commit_sent = False
         self.begin = begin
         self._servers = servers
         self._stream = stream
-        self._unanswered: deque[Request] = deque()
+        self._sequence = BEGIN_SEQUENCE  # of the latest request
+        self._pending: Request | None = None  # the statement that has no response yet
         self._answered: list[tuple[Request, Any]] = []
         self._kept_bytes = 0
         self._turn: Transaction | None = None  # in which this one can be run anew
 
     @classmethod
     async def start(
-        cls, servers: Servers, asked: Request.Begin, first: Sequence[Request] = ()
+        cls, servers: Servers, asked: Request.Begin, first: Request | None = None
     ) -> Transaction:
         """Begin on the first server that can.
 
-        ``first`` are sent along, to save a way there; their results are got with ``result``.
+        ``first`` is sent with Begin to save a round trip; ``result`` returns its result.
         """
-        stream, response = await _open(servers, [Request(begin=asked), *first])
+        requests = [Request(begin=asked, sequence=BEGIN_SEQUENCE)]
+        if first is not None:
+            first.sequence = BEGIN_SEQUENCE + 1
+            requests.append(first)
+        stream, response = await _open(servers, requests)
         begun = cls(servers, asked, stream, response.version)
-        begun.reads_hold = response.reads_hold
-        begun._unanswered.extend(first)
+        begun.open, begun.reads_hold = response.open, response.reads_hold
+        begun._sequence, begun._pending = requests[-1].sequence, first
         return begun
 
     async def anew(self, key: str) -> Transaction | None:
         """Return a transaction in which this one, which was lost, has been run once more.
 
-        ``key`` is for it if it has to begin. Requests without an answer are sent in it too. None if
-        it was lost as well. Raises TransactionLost if an answer is another one, or if no server can
-        be reached.
+        ``key`` is its idempotency key if it has to begin. The pending request is sent in it too.
+        Returns None if it was lost as well. Raises TransactionLost if a response differs, or if no
+        server can be reached.
         """
         again, self._turn = self._turn, None
         if again is None:
@@ -109,18 +118,27 @@ class Transaction:
                 again = await Transaction.start(self._servers, self._begin_anew(key))
             except OperationalError as error:
                 raise TransactionLost(f"the transaction was lost, run it again: {error}") from error
+        try:
+            return again if await self._replay_in(again) else None
+        except BaseException:
+            again.end()  # it holds the database's write lock
+            raise
+
+    async def _replay_in(self, again: Transaction) -> bool:
         for request, answer in self._answered:
             await again.send(request)
             try:
                 alike = _are_alike(await again.answer(), answer)
             except TransactionLost:
-                return None
+                if not again.repeatable:
+                    raise
+                return False
             if not alike:
                 await again.rollback()
                 raise TransactionLost("the transaction was lost; run anew it does something else")
-        for request in self._unanswered:
-            await again.send(request)
-        return again
+        if self._pending is not None:
+            await again.send(self._pending)
+        return True
 
     def _begin_anew(self, key: str) -> Request.Begin:
         begin = Request.Begin()
@@ -130,13 +148,30 @@ class Transaction:
         return begin
 
     async def send(self, request: Request) -> None:
-        """Ask for a statement, or a blob to be written; ``result`` says what came of it."""
-        self._unanswered.append(request)
-        with suppress(CallFailed):  # so has the call, which says so again
-            await self._stream.send(request)
+        """Send a statement or a blob write; ``result`` returns its result.
+
+        Raises TransactionLost if the response to the previous request was never read.
+        """
+        self._require_idle()
+        self._pending = request
+        with suppress(CallFailed):  # the stream raises it again when the response is read
+            await self._send(request)
+
+    def _require_idle(self) -> None:
+        # Older servers do not echo sequence numbers, so this check is what protects their clients.
+        if self._pending is not None:
+            self.abort()
+            raise TransactionLost(
+                "the transaction was aborted because a statement was interrupted. "
+                "Nothing was committed: roll back and retry"
+            )
+
+    async def _send(self, request: Request) -> None:
+        request.sequence = self._sequence = self._sequence + 1
+        await self._stream.send(request)
 
     async def result(self) -> sql_pb2.Result:
-        """Return the result of the next request without one.
+        """Return the result of the pending request.
 
         Raises TransactionLost, or what fits the statement's own error; after that ``open`` tells
         whether the transaction goes on.
@@ -163,7 +198,8 @@ class Transaction:
             if isinstance(error, TransactionLost):
                 self.lost = True
                 raise error
-        request = self._unanswered.popleft()
+        request, self._pending = self._pending, None
+        assert request is not None, "a response follows a request"
         if self.repeatable:
             self._answered.append((request, response))
             self._kept_bytes += request.ByteSize() + response.ByteSize()
@@ -175,12 +211,16 @@ class Transaction:
     async def commit(self) -> int:
         """Make it last and return the database's version.
 
-        If the answer is lost the servers are asked again, under the transaction's key. Raises
-        TransactionLost if nothing of it took effect, OutcomeUnknown if no server could tell, and
-        what fits SQLite's refusal, such as of a deferred foreign key.
+        If the response is lost, or an earlier call was interrupted, the outcome is looked up under
+        the transaction's key. Raises TransactionLost if it had no effect, OutcomeUnknown if no
+        server knows, or the exception for SQLite's error, such as a deferred foreign key violation.
         """
+        if self.commit_sent:
+            return await self._look_up()
+        self._require_idle()
+        self.commit_sent = True
         try:
-            await self._stream.send(Request(commit=Request.Commit()))
+            await self._send(Request(commit=Request.Commit()))
             response = await self._stream.receive()
         except LeftBehind as failure:
             raise self._was_lost(failure) from None
@@ -190,20 +230,29 @@ class Transaction:
             self.end()
         if response is None:
             return await self._look_up()
+        if response.open or not _matches(response, self._sequence):
+            raise OutcomeUnknown(f"it is not known whether this was committed: {MISMATCH}")
         if response.HasField("error"):
+            self.commit_sent, self.lost = False, True
             raise from_statement(response.error)
         return response.version  # type: ignore[no-any-return]
 
     async def rollback(self) -> None:
         """Undo it, and return when others can write again."""
-        if self.open:
-            try:
-                await self._stream.send(Request(rollback=Request.Rollback()))
+        try:
+            if self.open:
+                await self._send(Request(rollback=Request.Rollback()))
                 await self._stream.receive()
-            except CallFailed:
-                return  # the server undoes what has lost its client
-            finally:
-                self.end()
+        except CallFailed:
+            return  # the server undoes what has lost its client
+        finally:
+            self.end()
+
+    def abort(self) -> None:
+        """End the call without waiting. Unless its commit was sent, it is lost and not replayed."""
+        if not self.commit_sent:
+            self.lost, self.repeatable = True, False
+        self.end()
 
     def end(self) -> None:
         """Let go of the call; the server undoes what was not committed."""
@@ -220,30 +269,29 @@ class Transaction:
         """
         begin = self._begin_anew(self.begin.idempotency_key)
         try:
-            stream, response = await _open(self._servers, [Request(begin=begin)])
-        except Exception as error:
+            lookup = await Transaction.start(self._servers, begin)
+        except Error as error:
             raise OutcomeUnknown(f"it is not known whether this was committed: {error}") from error
-        if response.open and self.repeatable:
-            self._turn = Transaction(self._servers, begin, stream, response.version)
-            self._turn.reads_hold = response.reads_hold
+        if not lookup.open:
+            lookup.end()
+            return lookup.version
+        self.commit_sent, self.lost = False, True
+        if self.repeatable:
+            self._turn = lookup
         else:
-            stream.cancel()
-        if response.open:
-            raise TransactionLost("the transaction was lost while it was committed; run it again")
-        return response.version  # type: ignore[no-any-return]
+            lookup.end()
+        raise TransactionLost("the transaction was lost while it was committed; run it again")
 
     async def _receive(self) -> Any:
         try:
             response = await self._stream.receive()
         except CallFailed as failure:
             raise self._was_lost(failure) from None
-        except BaseException:
-            # The answer will come when nobody expects it: no later one could be told from it.
-            self.lost, self.repeatable = True, False
-            self.end()
-            raise
         if response is None:
             raise self._was_lost(CallFailed("OK", "the server ended it"))
+        if not _matches(response, self._sequence):
+            self.abort()
+            raise TransactionLost(f"{MISMATCH}. Nothing was committed: roll back and retry")
         return response
 
     def _was_lost(self, failure: CallFailed) -> DatabaseError:
@@ -254,6 +302,11 @@ class Transaction:
             return refused  # every time
         why = failure.detail or failure.code
         return TransactionLost(f"the transaction was lost, run it again: {why}")
+
+
+def _matches(response: Any, sequence: int) -> bool:
+    """Return whether a response belongs to the request with this number; older servers send 0."""
+    return response.sequence in {sequence, 0}
 
 
 def _are_alike(one: Any, other: Any) -> bool:
@@ -280,6 +333,9 @@ async def _open(servers: Servers, requests: Sequence[Request]) -> tuple[Stream, 
             raise
         if response is None:
             raise CallFailed("UNAVAILABLE", "the server ended the transaction at once")
+        if not _matches(response, BEGIN_SEQUENCE):
+            stream.cancel()
+            raise CallFailed("INTERNAL", MISMATCH)
         if response.HasField("error"):
             stream.cancel()
             raise from_statement(response.error)

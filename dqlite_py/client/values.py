@@ -8,7 +8,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -71,17 +71,28 @@ SEQUENCES = (tuple, list)
 _NAMED_TYPE = re.compile(r"(.*?)\s?\[([^\]]+)\]")
 
 
-def adapted(value: Any) -> Any:
-    """Return what sqlite3's adapters, or the value itself, make of it.
+class Verbatim(NamedTuple):
+    """A parameter to which no adapter applies: it is the driver's own, or already adapted."""
 
-    Those that sqlite3 has for dates are deprecated; ``put`` does the same.
+    value: Any
+
+
+def has_adapter(kind: type) -> bool:
+    """Return whether an adapter is registered for exactly this type."""
+    return (kind, sqlite3.PrepareProtocol) in ADAPTERS
+
+
+def adapted(value: Any) -> Any:
+    """Return a parameter after its adapter or its ``__conform__`` method, as in sqlite3.
+
+    The default adapters for dates are deprecated and skipped; ``put`` produces the same text.
     """
+    if type(value) is Verbatim:
+        return value.value
     adapter = ADAPTERS.get((type(value), sqlite3.PrepareProtocol))
-    if adapter is not None and getattr(adapter, "__module__", "") != "sqlite3.dbapi2":
-        return adapter(value)
-    conform = getattr(value, "__conform__", None)
-    found = conform(sqlite3.PrepareProtocol) if conform is not None else None
-    return value if found is None else found
+    if getattr(adapter, "__module__", "") == "sqlite3.dbapi2":
+        return value
+    return sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
 
 
 def converters(
@@ -132,7 +143,7 @@ def put(message: sql_pb2.Value, value: object) -> None:
     In place: copies would take most of ``executemany``'s time. Raises DataError if it does not fit
     into SQLite, ProgrammingError if it has no counterpart.
     """
-    if type(value) not in _PLAIN:
+    if type(value) not in _PLAIN or has_adapter(type(value)):
         value = adapted(value)
     match value:
         case None:
@@ -140,7 +151,7 @@ def put(message: sql_pb2.Value, value: object) -> None:
         case int():
             if not INTEGER_MIN <= value <= INTEGER_MAX:
                 raise IntegerTooLarge(f"{value} does not fit into 64 bits")
-            message.integer = int(value)
+            message.integer = int.__int__(value)  # as sqlite3, ignore a subclass's own __int__
         case str():
             try:
                 message.text = value

@@ -7,6 +7,7 @@ event loop; ``asynchronous`` suspends as usual.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Coroutine, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -69,6 +70,26 @@ class Interrupted(CallFailed):
         super().__init__("CANCELLED", "interrupted")
 
 
+class CallerTimeout(BaseException):
+    """Carries a TimeoutError that a signal handler raised during a blocking call to ``finish``.
+
+    TimeoutError is an OSError, which the driver would take for a network failure and retry.
+    """
+
+    def __init__(self, error: TimeoutError) -> None:
+        super().__init__()
+        self.error = error
+
+
+def raise_if_callers(error: TimeoutError, started_s: float, timeout_s: float | None) -> None:
+    """Raise CallerTimeout unless ``error`` is the timeout of the blocking call itself.
+
+    ``started_s`` is the monotonic time at which that call began.
+    """
+    if error.errno is None and (not timeout_s or time.monotonic() - started_s < 0.99 * timeout_s):
+        raise CallerTimeout(error) from None
+
+
 class Stream(Protocol):
     """A call in which messages come one after the other."""
 
@@ -79,7 +100,7 @@ class Stream(Protocol):
         """Return the next response, None after the last. Raises CallFailed."""
 
     def cancel(self) -> None:
-        """End the call; nothing happens if it has ended."""
+        """End the call, so that ``receive`` raises CallFailed; nothing happens if it has ended."""
 
 
 class Wire(Protocol):
@@ -120,5 +141,7 @@ def finish(coroutine: Coroutine[Any, Any, T]) -> T:
         coroutine.send(None)
     except StopIteration as done:
         return done.value  # type: ignore[no-any-return]
+    except CallerTimeout as carrier:
+        raise carrier.error from None
     coroutine.close()
     raise AssertionError("a blocking wire has suspended its caller")

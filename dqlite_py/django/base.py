@@ -10,6 +10,7 @@ from typing import Any, Final, Self
 from urllib.parse import quote
 
 from django.core.exceptions import ImproperlyConfigured
+from django.db import Error
 from django.db.backends.sqlite3 import base
 from django.db.backends.utils import debug_transaction
 
@@ -71,6 +72,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def get_new_connection(self, conn_params: dict[str, Any]) -> Connection:
         """Return a connection in which each statement is a transaction of its own."""
         connection = dqlite_py.client.connect(**conn_params)
+        connection.session.release_commits = False  # a savepoint belongs to its atomic block
         for command in filter(None, map(str.strip, self.init_commands)):
             connection.execute(command)
         return connection
@@ -101,14 +103,21 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def _start_transaction_under_autocommit(self) -> None:
         """Let the next write begin a transaction: blocks that only read hold up no writer."""
         with debug_transaction(self, self._begin):
+            if LEVELS[self.transaction_mode] == "IMMEDIATE":
+                # Otherwise a schema change at the start of the block would be committed at once.
+                with self.wrap_database_errors:
+                    self.connection.execute("BEGIN")
             self._set_autocommit(False)
 
-    def _savepoint(self, sid: str) -> None:
-        # One that begins a transaction would end it, too.
-        if not self.connection.in_transaction:
-            with self.wrap_database_errors:
-                self.connection.execute("BEGIN")
-        super()._savepoint(sid)
+    def _commit(self) -> None:
+        """Commit. Django rolls back after a database error only, not after an interruption."""
+        try:
+            super()._commit()
+        except Error:
+            raise
+        except BaseException:
+            self._rollback()
+            raise
 
     def disable_constraint_checking(self) -> bool:
         """Switch foreign keys off, unless in a transaction; return whether they are."""

@@ -25,7 +25,16 @@ from dqlite_py.client.rows import Rows
 from dqlite_py.client.servers import Servers
 from dqlite_py.client.session import Session, Values
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.wire import READS, CallFailed, Interrupted, Metadata, Method, Stream
+from dqlite_py.client.values import Verbatim, adapted, has_adapter
+from dqlite_py.client.wire import (
+    READS,
+    CallFailed,
+    Interrupted,
+    Metadata,
+    Method,
+    Stream,
+    raise_if_callers,
+)
 from dqlite_py.embedded.thread import ELSEWHERE, MemberThread
 from dqlite_py.errors import DqliteError, ServerStopped
 from dqlite_py.sql.values import state, statement_error
@@ -64,7 +73,7 @@ class InsideStream:
 
     async def receive(self) -> Any:
         """Return the next response, None at the end. Raises CallFailed."""
-        if self._over:
+        if self._over and not self._given_up:
             return None
         response = await self._whole(self._responses.get())
         self._over = response is None or isinstance(response, CallFailed)
@@ -79,12 +88,12 @@ class InsideStream:
         try:
             return await self._wait(work)
         except BaseException:
-            self._given_up = True
             self.cancel()
             raise
 
     def cancel(self) -> None:
         """End the call."""
+        self._given_up = True
         if self.handling is not None:
             self.handling.cancel()
 
@@ -207,7 +216,12 @@ class InsideWire:
             future.cancel()
 
     async def _result(self, future: Future[T], timeout_s: float | None) -> T:
-        return future.result(timeout_s)
+        started_s = time.monotonic()
+        try:
+            return future.result(timeout_s)
+        except TimeoutError as error:
+            raise_if_callers(error, started_s, timeout_s)
+            raise
 
 
 class AsyncInsideWire(InsideWire):
@@ -239,16 +253,23 @@ class InsideSession(Session):
     async def execute(self, sql: str, values: Values, consistency: str | None = None) -> Rows:
         """Run one statement once."""
         wanted = consistency or self.settings.consistency
-        if type(values) in PLAINS and wanted in HERE and self._reads_here(sql, wanted):
-            given = values.values() if type(values) is dict else values
-            if PLAIN.issuperset(map(type, given)) and (wanted == "local" or self._is_newest()):
-                before = self.servers.interruptions
-                found = await self._look(sql, values)
-                if found is not None:
-                    self.trace(sql)
-                    return Rows.found(found.columns, found.rows)
-                if self.servers.interruptions != before:
-                    raise interrupted()
+        if not (type(values) in PLAINS and wanted in HERE and self._reads_here(sql, wanted)):
+            return await super().execute(sql, values, consistency)
+        kinds = _kinds(values)
+        if not PLAIN.issuperset(kinds):
+            return await super().execute(sql, values, consistency)
+        bound = values
+        if any(map(has_adapter, kinds)):
+            bound = _converted(adapted, sql, values)
+            values, kinds = _converted(Verbatim, sql, bound), _kinds(bound)
+        if PLAIN.issuperset(kinds) and (wanted == "local" or self._is_newest()):
+            before = self.servers.interruptions
+            found = await self._look(sql, bound)
+            if found is not None:
+                self.trace(sql)
+                return Rows.found(found.columns, found.rows)
+            if self.servers.interruptions != before:
+                raise interrupted()
         return await super().execute(sql, values, consistency)
 
     async def _look(self, sql: str, values: Values) -> Found | None:
@@ -295,6 +316,18 @@ class InsideSession(Session):
         except (DqliteError, CancelledError):
             return False  # the member has the words for it
         return True
+
+
+def _kinds(values: Values) -> set[type]:
+    return set(map(type, values.values() if type(values) is dict else values))
+
+
+def _converted(convert: Callable[[Any], Any], sql: str, values: Values) -> Values:
+    """Return the parameters that ``sql`` uses, each passed through ``convert``."""
+    if not isinstance(values, dict):
+        return [convert(value) for value in values]
+    names = statements.parameter_names(sql)
+    return {name: convert(values[name]) for name in names if name in values}
 
 
 def open_async_session(settings: Settings, member: MemberThread) -> Session:

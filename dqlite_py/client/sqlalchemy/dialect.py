@@ -64,6 +64,26 @@ class DqliteDialect(SQLiteDialect):
         own = url.set(drivername="dqlite").render_as_string(hide_password=False)
         return [own], {}
 
+    def on_connect(self) -> Callable[[Any], None]:
+        """Return a hook that keeps ``begin_nested()`` inside the enclosing transaction."""
+
+        def configure(dbapi_connection: Any) -> None:
+            dbapi_connection.session.release_commits = False
+
+        return configure
+
+    def do_commit(self, dbapi_connection: Any) -> None:
+        """Commit, and leave no transaction behind if that fails.
+
+        After a failed commit SQLAlchemy returns the connection to the pool without a rollback.
+        """
+        try:
+            dbapi_connection.commit()
+        except BaseException:
+            if dbapi_connection.in_transaction and not dbapi_connection.closed:
+                dbapi_connection.rollback()
+            raise
+
     def _get_server_version_info(self, connection: Any) -> tuple[int, ...]:
         version = connection.exec_driver_sql("SELECT sqlite_version()").scalar()
         return tuple(map(int, version.split(".")))
