@@ -142,7 +142,8 @@ class AsyncFeed:
         never wait long enough to notice a failed server.
         """
         if self._receiver is None:
-            self._receiver = asyncio.create_task(self._receive())
+            # The feed owns the task: it ends with one response, or ``close`` cancels and awaits it.
+            self._receiver = asyncio.ensure_future(self._receive())
             self._receiver.add_done_callback(_retrieve_exception)
         receiver = self._receiver
         await asyncio.wait([receiver])
