@@ -1105,6 +1105,7 @@ class RestoreRequest(_message.Message):
         DATABASE_FIELD_NUMBER: _builtins.int
         SIZE_BYTES_FIELD_NUMBER: _builtins.int
         IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+        EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
         database: _builtins.str
         size_bytes: _builtins.int
         """The size of the file, or 0 if the client does not know it. With a size, the server refuses a
@@ -1112,18 +1113,23 @@ class RestoreRequest(_message.Message):
         """
         idempotency_key: _builtins.str
         """As in ExecuteRequest: a restore that is repeated under the same key takes effect once."""
+        expected_version: _builtins.int
+        """If present, the restore fails with SQLITE_BUSY_SNAPSHOT unless the database has this version."""
         def __init__(
             self,
             *,
             database: _builtins.str = ...,
             size_bytes: _builtins.int = ...,
             idempotency_key: _builtins.str = ...,
+            expected_version: _builtins.int | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "expected_version", b"expected_version"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "idempotency_key", b"idempotency_key", "size_bytes", b"size_bytes"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "database", b"database", "expected_version", b"expected_version", "idempotency_key", b"idempotency_key", "size_bytes", b"size_bytes"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
+        _WhichOneofReturnType__expected_version: _TypeAlias = _typing.Literal["expected_version"]  # noqa: Y015
+        _WhichOneofArgType__expected_version: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_version) -> _WhichOneofReturnType__expected_version | None: ...
 
     @_typing.final
     class Commit(_message.Message):

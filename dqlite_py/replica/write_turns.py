@@ -6,6 +6,7 @@ The `Pipeline` asks; what waits here is in order, bounded, and waits no longer t
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -28,6 +29,7 @@ from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.read_index import ReadBarrier
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import BatchOutcome
+from dqlite_py.sqlite.replacement import Replacement
 
 
 def give(answer: Answer[Any], value: Any) -> None:
@@ -219,6 +221,12 @@ class Turns:
             raise
         return hold
 
+    @property
+    def max_replacement_bytes(self) -> float:
+        """The largest file that may replace the database: any size if it can be sent in parts."""
+        max_bytes = self._transaction_bytes()
+        return math.inf if max_bytes > self._limits.entry_frames_bytes_max else max_bytes
+
     def finish(self, last: Callable[[], BatchOutcome]) -> Answer[Any]:
         """Commit the present transaction: ``last`` does it, on the writer, when it may."""
         assert self.current is not None
@@ -309,6 +317,7 @@ class Transaction:
         self.over = False
         self.database = hosted.status()
         self.machine = hosted.machine
+        self.max_replacement_bytes = 0.0  # known once it has begun
 
     def granted(self, late: Callable[[], None]) -> None:
         """The writer is free for it: its time begins; ``late`` is called when that is over."""
@@ -344,6 +353,7 @@ class Transaction:
         if self.over:
             raise TransactionEnded
         self.database = self._hosted.status()
+        self.max_replacement_bytes = self._turns.max_replacement_bytes
         await self._hosted.writer.run(partial(self._hosted.db.begin, most_bytes))
 
     async def run(self, job: Callable[[Session], T]) -> T:
@@ -378,14 +388,34 @@ class Transaction:
         What is raised ends the transaction: what ``last`` raises, TransactionEnded,
         RequestTooLarge, NotLeader without effect, or OutcomeUnknown.
         """
+        database = self._hosted.db
+        return self._finish(lambda: (database.within(last), database.commit()))
+
+    def replace(self, last: Callable[[Session], tuple[T, Replacement | None]]) -> Awaitable[T]:
+        """Like ``commit``, but commit the pages that ``last`` returns instead of what was written.
+
+        If ``last`` returns no pages, nothing is committed. ``last`` enforces
+        ``max_replacement_bytes``. RequestTooLarge means that the disk is full.
+        """
+        database = self._hosted.db
+
+        def replace() -> tuple[T, BatchOutcome]:
+            result, replacement = database.within(last)
+            if replacement is not None:
+                return result, database.replace(replacement)
+            database.abandon()
+            return result, BatchOutcome([], None, database.position())
+
+        return self._finish(replace)
+
+    def _finish(self, commit: Callable[[], tuple[T, BatchOutcome]]) -> Awaitable[T]:
         if self.over:
             raise TransactionEnded
         database = self._hosted.db
 
         def finish() -> BatchOutcome:
             try:
-                result = database.within(last)
-                outcome = database.commit()
+                result, outcome = commit()
             except Fatal:
                 raise
             except DqliteError as error:  # an answer; nothing of the transaction is left

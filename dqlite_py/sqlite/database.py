@@ -25,9 +25,11 @@ from dqlite_py.sqlite.connections import (
     translate,
     translate_at_open,
 )
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.sqlite.open_connections import OpenConnections, Opening
 from dqlite_py.sqlite.positions import Hold, Holds, Position
 from dqlite_py.sqlite.readers import Stop
+from dqlite_py.sqlite.replacement import LOCK_BYTE, Replacement, write_pages
 from dqlite_py.vfs.frames import (
     Before,
     FrameBatch,
@@ -65,7 +67,6 @@ __all__ = ["BatchOutcome", "CheckpointResult", "Database", "Position"]
 T = TypeVar("T")
 UNLIMITED_BYTES: Final = 1 << 50
 READ_BYTES_MAX: Final = 128 << 10  # of the file at once: apsw keeps the GIL meanwhile
-_LOCK_BYTE: Final = 1 << 30  # SQLite never writes the page that holds it (file format, section 1.4)
 
 
 class BatchOutcome(NamedTuple):
@@ -260,7 +261,7 @@ class Database:
         size_bytes, (frames, page_count) = self._file.xFileSize(), self._index.end()
         page_count = page_count or page_count_of(self._file.xRead(HEADER_BYTES, 0))
         missing = set(range(size_bytes // self.page_size + 1, page_count + 1))
-        missing.difference_update(self._wal.numbers[:frames], (_LOCK_BYTE // self.page_size + 1,))
+        missing.difference_update(self._wal.numbers[:frames], (LOCK_BYTE // self.page_size + 1,))
         if missing:
             raise CorruptFile(
                 path=self.path,
@@ -549,6 +550,30 @@ class Database:
             batch = self._ended(before, done)
         return BatchOutcome([], batch, self._position)
 
+    def replace(self, replacement: Replacement) -> BatchOutcome:
+        """Roll the open transaction back, and commit another file's pages in its place.
+
+        The schema cookie grows, so every connection on every member reloads the schema. Raises as
+        ``write_pages`` does, with everything undone.
+        """
+        schema_version: int = self.within(lambda writer: writer.pragma("schema_version"))
+        self.abandon()
+        _, before = self._writing()
+        done = False
+        try:
+            write_pages(
+                self._wal,
+                self._index,
+                replacement,
+                schema_version=schema_version + 1,
+                keys_hold=self._keys_hold,
+                kept_frames=self._kept_frames,
+            )
+            done = True
+        finally:
+            batch = self._ended(before, done)
+        return BatchOutcome([], batch, self._position)
+
     def abandon(self) -> None:
         """Roll the open transaction back, if there is one."""
         before, self._held = self._held, None
@@ -656,9 +681,7 @@ class Database:
 
     def integrity_check(self) -> list[str]:
         """Return what SQLite's integrity check finds wrong, empty when all is well; a ``read``."""
-        rows = self.read(lambda connection: connection.execute("PRAGMA integrity_check").fetchall())
-        found = [str(row[0]) for row in rows]
-        return [] if found == ["ok"] else found
+        return self.read(database_problems)
 
     def _sql(self) -> OpenConnections:
         opened = self._opened

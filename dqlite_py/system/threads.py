@@ -118,6 +118,11 @@ class ThreadWorker:
             self._closed = True
             self._jobs.put(None)
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether it is closed and its thread, if it had one, is gone."""
+        return self._closed and self.join(0.0)
+
     def join(self, timeout_s: float | None = None) -> bool:
         """Block until the thread has ended; return whether it has. Call ``close`` first."""
         if self._thread is None:
@@ -159,6 +164,7 @@ class ThreadWorkers:
     def serial(self, name: str) -> ThreadWorker:
         """Return a worker whose thread, once there is work for it, is called ``name``."""
         worker = ThreadWorker(name, self._loop, self._outbox)
+        self._made = [made for made in self._made if not made.has_ended]
         self._made.append(worker)
         return worker
 

@@ -1,0 +1,201 @@
+"""Restore on the client: take a consistent copy of a SQLite database, and upload it."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import sqlite3
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from typing import Any, Final
+from urllib.parse import quote
+
+from dqlite_py.client import exceptions
+from dqlite_py.client.servers import LOGIN_AGAIN, NOT_DONE, PASSING, Effect, Servers
+from dqlite_py.client.wire import CallFailed, Metadata, Method, Stream, Wire
+from dqlite_py.pb import sql_pb2
+
+Request = sql_pb2.RestoreRequest
+Source = sqlite3.Connection | str | os.PathLike[str]
+
+RESTORE: Final = Method("/dqlite.v1.SQL/Restore", sql_pb2.RestoreResponse)
+CHUNK_BYTES: Final = 256 << 10
+CHUNKS_IN_FLIGHT: Final = 8
+ATTEMPTS_MAX: Final = 5  # each uploads the whole file
+LOCKED_S: Final = 10.0  # how long to wait for a source that another connection has locked
+_TOO_OLD: Final = "the server runs an older release, which cannot restore a file; upgrade it"
+_COMPANIONS: Final = ("-wal", "-journal")
+
+
+# --- the source ---------------------------------------------------------------------------------
+@contextmanager
+def consistent_copy(source: Source) -> Iterator[str]:
+    """Yield the path of a temporary file with the committed content of ``source``.
+
+    The source is not modified. Raises DatabaseError if it cannot be read.
+    """
+    is_connection = isinstance(source, sqlite3.Connection)
+    with tempfile.TemporaryDirectory(prefix="dqlite-py-") as directory:
+        copy = os.path.join(directory, "copy.sqlite")
+        try:
+            if isinstance(source, sqlite3.Connection):
+                _copy_connection(source, copy)
+            else:
+                _copy_file(os.path.realpath(source), copy)
+        except exceptions.Error:
+            raise
+        except (sqlite3.Error, OSError) as error:
+            which = "the source" if is_connection else source
+            raise exceptions.DatabaseError(f"{which}: it can not be read: {error}") from error
+        yield copy
+
+
+def _copy_connection(source: sqlite3.Connection, copy: str) -> None:
+    if source.in_transaction:  # its backup() would wait for the end of that
+        raise exceptions.ProgrammingError("the source has a transaction open: commit it before")
+    deadline_s = time.monotonic() + LOCKED_S
+
+    def give_up_if_locked(status: int, _remaining: int, _total: int) -> None:
+        is_locked = status in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
+        if is_locked and time.monotonic() > deadline_s:
+            raise sqlite3.OperationalError("database is locked")
+
+    with closing(sqlite3.connect(copy)) as target:
+        source.backup(target, progress=give_up_if_locked)
+
+
+def _copy_file(path: str, copy: str) -> None:
+    with closing(sqlite3.connect(f"file:{quote(path)}?mode=ro", uri=True)) as source:
+        try:
+            _copy_whole_pages(source, path, copy)
+        except sqlite3.OperationalError as error:
+            code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+            if code not in (sqlite3.SQLITE_READONLY, sqlite3.SQLITE_CANTOPEN):
+                raise
+        else:
+            return
+    # SQLite has to write to roll back a hot journal or to index a WAL: let it recover a copy.
+    recovered = f"{copy}.source"
+    shutil.copyfile(path, recovered)
+    for suffix in _COMPANIONS:
+        with suppress(FileNotFoundError):
+            shutil.copyfile(path + suffix, recovered + suffix)
+    with closing(sqlite3.connect(recovered)) as source:
+        _copy_whole_pages(source, recovered, copy)
+    os.remove(recovered)
+
+
+def _copy_whole_pages(source: sqlite3.Connection, path: str, copy: str) -> None:
+    """Copy a file unless it ends inside a page, which SQLite would fill up with zeros."""
+    source.execute("PRAGMA schema_version").fetchall()  # recovers the file without loading a schema
+    _copy_connection(source, copy)
+    ((page_size,),) = source.execute("PRAGMA page_size")
+    size_bytes = os.path.getsize(path)
+    if size_bytes % page_size and size_bytes < os.path.getsize(copy):
+        raise sqlite3.DatabaseError(f"it is truncated ({size_bytes} bytes)")
+
+
+# --- the upload ---------------------------------------------------------------------------------
+async def upload(
+    servers: Servers, database: str, path: str, key: str, progress: Callable[[int], Any]
+) -> int:
+    """Replace a database with the file at ``path``, which must not change; return its version.
+
+    ``progress`` receives how many bytes have been uploaded. After a leader change the upload is
+    repeated under the same idempotency ``key``. Raises OutcomeUnknown if the restore may have taken
+    effect; after any other error of the driver it has not.
+    """
+    attempt = _Attempts(
+        servers, Request.Begin(database=database, idempotency_key=key), path, progress
+    )
+    for attempts_left in reversed(range(ATTEMPTS_MAX)):
+        try:
+            return await attempt.run()
+        except CallFailed as failure:
+            is_transient = failure.code in PASSING or failure.detail in NOT_DONE | LOGIN_AGAIN
+            reason = failure.detail or failure.code
+            if not (is_transient and attempts_left):
+                error: exceptions.Error = exceptions.OperationalError(f"restore failed: {reason}")
+                break
+        except exceptions.Error as refusal:
+            error = refusal
+            break
+    if attempt.may_have_committed:
+        raise exceptions.OutcomeUnknown(f"the restore may or may not have taken effect: {error}")
+    raise error
+
+
+class _Attempts:
+    """The attempts at one restore."""
+
+    def __init__(
+        self, servers: Servers, begin: Request.Begin, path: str, progress: Callable[[int], Any]
+    ) -> None:
+        self._servers = servers
+        self._begin = Request(begin=begin)
+        self._begin.begin.size_bytes = os.path.getsize(path)
+        self._path = path
+        self._progress = progress
+        self._reported_bytes = 0
+        self.may_have_committed = False
+
+    async def run(self) -> int:
+        """Upload and commit the file. Raises CallFailed, or the driver's error for a refusal."""
+        stream = await self._servers.reach(self._open, Effect.NONE)
+        try:
+            sha256 = await self._send_file(stream)
+            try:
+                await stream.send(Request(commit=Request.Commit(sha256=sha256)))
+                return int((await _receive(stream)).version)
+            except CallFailed as failure:
+                is_unsure = failure.code in {*PASSING, "INTERNAL", "UNKNOWN"}
+                self.may_have_committed |= is_unsure and failure.detail not in NOT_DONE
+                raise
+        finally:
+            stream.cancel()
+
+    async def _open(self, wire: Wire, metadata: Metadata, _left_s: float) -> Stream:
+        stream = await wire.converse(RESTORE, [self._begin], metadata)
+        try:
+            await _receive(stream)
+        except BaseException as error:
+            stream.cancel()
+            if isinstance(error, CallFailed) and error.code == "UNIMPLEMENTED":
+                raise CallFailed("UNAVAILABLE", _TOO_OLD, lasting=True) from None  # try the others
+            raise
+        return stream
+
+    async def _send_file(self, stream: Stream) -> bytes:
+        """Send all chunks and wait for their responses; return the SHA-256 of the file."""
+        digest, in_flight = hashlib.sha256(), 0
+        with open(self._path, "rb") as file:  # noqa: ASYNC230 - only blocking connections restore
+            while chunk := file.read(CHUNK_BYTES):
+                digest.update(chunk)
+                with suppress(CallFailed):  # the stream has ended; the next response says why
+                    await stream.send(Request(data=chunk))
+                in_flight += 1
+                if in_flight == CHUNKS_IN_FLIGHT:
+                    await self._acknowledged(stream)
+                    in_flight -= 1
+        for _ in range(in_flight):
+            await self._acknowledged(stream)
+        return digest.digest()
+
+    async def _acknowledged(self, stream: Stream) -> None:
+        received_bytes = (await _receive(stream)).received_bytes
+        if received_bytes > self._reported_bytes:  # a repeated upload does not count twice
+            self._reported_bytes = received_bytes
+            self._progress(received_bytes)
+
+
+async def _receive(stream: Stream) -> Any:
+    """Return the next response. Raises CallFailed, or the driver's error for a refusal."""
+    response = await stream.receive()
+    if response is None:
+        raise CallFailed("UNAVAILABLE", "the server ended the stream")
+    if response.HasField("error"):
+        raise exceptions.from_statement(response.error)
+    return response

@@ -1,0 +1,374 @@
+"""Restore: a client uploads a SQLite file, and its pages replace those of a database.
+
+``Upload`` is the client's end, on any member. It forwards the file chunk by chunk to ``Restores``
+on the leader, which spools it, has ``sqlite/restore`` check and rebuild it, and commits its pages
+as one ordinary transaction. Other writes wait only for that last step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+from functools import partial
+from hashlib import sha256
+from typing import Final, TypeVar
+
+import msgpack
+
+from dqlite_py.auth.book import AuthBook
+from dqlite_py.auth.state import Caller
+from dqlite_py.errors import (
+    DqliteError,
+    LeaderChanged,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    PeerFailed,
+    PeerUnreachable,
+    RequestTimeout,
+    RequestTooLarge,
+    TooManyRequests,
+    TransactionEnded,
+)
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.replica.contract import ReplicaPort, Session
+from dqlite_py.replica.scratch import Scratch
+from dqlite_py.replica.write_turns import Transaction
+from dqlite_py.sql import keys, values
+from dqlite_py.sql.access import own_write_applied, packed_caller, require_write
+from dqlite_py.sql.clients import Looking
+from dqlite_py.sql.limits import SqlLimits, Work
+from dqlite_py.sql.machine import DEFECTS, Outcome, defect
+from dqlite_py.sqlite.replacement import Replacement
+from dqlite_py.sqlite.restore import BUSY, UPLOAD, Image, refused, refusing
+from dqlite_py.sqlite.statements import (
+    BUSY_SNAPSHOT,
+    ERROR,
+    FULL,
+    MISUSE,
+    TOO_LARGE,
+    StatementError,
+)
+
+T = TypeVar("T")
+STEP: Final = "sql.restore"
+ABORT: Final = "sql.restore.abort"
+FREE_SPACE: Final = "sql.restore.free_space"
+UPLOADS_MAX: Final = 8  # at a time on the leader; each has a thread
+IDLE_S: Final = 90.0  # after which the leader deletes an upload whose member has gone silent
+# The log, the overflow of the WAL and the database file each hold the pages for a while.
+COPIES_ON_MEMBER: Final = 3
+_SLOWEST_BYTES_PER_S: Final = 1 << 20  # time limits grow with the file at this rate
+_SHORT_CALL_S: Final = 1.0
+_ID_BYTES: Final = 16
+
+
+class _Spooled:
+    """An upload on the leader."""
+
+    def __init__(self, begin: pb.RestoreRequest.Begin, scratch: Scratch, page_size: int) -> None:
+        self.begin = begin
+        self.scratch = scratch
+        self.page_size = page_size
+        self.size_bytes = 0
+        self.digest = sha256()
+        self.expiry: asyncio.TimerHandle | None = None
+        self.work: Work | None = None  # once the commit has begun
+
+    def create(self) -> None:
+        """(worker) Create the empty file. Raises StatementError."""
+        with refusing():
+            self.scratch.create(UPLOAD).close()
+
+    def append(self, data: bytes) -> None:
+        """(worker) Add a chunk. Raises StatementError."""
+        with refusing(), closing(self.scratch.open(UPLOAD)) as file:
+            file.pwrite(data, self.size_bytes)
+        self.digest.update(data)
+        self.size_bytes += len(data)
+
+    def verify(self, commit: pb.RestoreRequest.Commit) -> None:
+        """Raise StatementError unless the upload is the file that the client described."""
+        if self.begin.size_bytes not in (0, self.size_bytes):
+            sizes = f"{self.size_bytes} bytes were uploaded, {self.begin.size_bytes} announced"
+            raise refused(ERROR, sizes)
+        if commit.sha256 not in (b"", self.digest.digest()):
+            raise refused(ERROR, "the upload does not match its SHA-256")
+
+
+class Restores:
+    """The restores that this member carries out as leader. Event loop only."""
+
+    def __init__(
+        self,
+        replica: ReplicaPort,
+        book: AuthBook,
+        limits: SqlLimits,
+        waiting: Looking,
+        *,
+        new_id: Callable[[int], bytes],
+        request_timeout_s: float,
+    ) -> None:
+        """``waiting`` is entered while a restore waits for the writer of a database."""
+        self._replica = replica
+        self._book = book
+        self._limits = limits
+        self._waiting = waiting
+        self._new_id = new_id
+        self._timeout_s = request_timeout_s
+        self._uploads: dict[bytes, _Spooled] = {}
+        replica.register_call(STEP, self._serve_step)
+        replica.register_call(ABORT, self._serve_abort)
+        replica.register_call(FREE_SPACE, self._serve_free_space)
+
+    def upload(self) -> Upload:
+        """Return the end of a new restore that a client of this member talks to."""
+        longest_s = self._timeout_s + self._limits.idle_s + self._limits.statements_s
+        return Upload(self._replica, self._new_id(_ID_BYTES), self._timeout_s, longest_s)
+
+    async def _serve_step(self, payload: bytes) -> bytes:
+        """Return this member's id, its applied index and the response to one request."""
+        caller, upload_id, data = msgpack.unpackb(payload)
+        request = pb.RestoreRequest.FromString(data)
+        try:
+            if not self._replica.is_leader:
+                raise NotLeader
+            if request.HasField("begin"):
+                await self._begin(upload_id, request.begin, packed_caller(caller))
+            response = await self._continue(upload_id, request, packed_caller(caller))
+        except StatementError as error:
+            self._discard(upload_id)
+            response = pb.RestoreResponse(error=values.statement_error(error))
+        replica, serialized = self._replica, response.SerializeToString()
+        packed: bytes = msgpack.packb([replica.member_id, replica.applied_index, serialized])
+        return packed
+
+    async def _begin(
+        self, upload_id: bytes, begin: pb.RestoreRequest.Begin, caller: Caller | None
+    ) -> None:
+        databases = self._replica.databases
+        await self._replica.barrier()
+        require_write(await self._book.known(), caller, begin.database)
+        page_size, _ = await databases.read(begin.database, _page_size)
+        # Unless it has many free pages, the file is rebuilt at about its size.
+        await self._require_space(begin.size_bytes, copies=2)
+        if len(self._uploads) >= UPLOADS_MAX:
+            raise TooManyRequests
+        self._discard(upload_id)
+        self._uploads[upload_id] = _Spooled(begin, databases.scratch(), page_size)
+
+    async def _continue(
+        self, upload_id: bytes, request: pb.RestoreRequest, caller: Caller | None
+    ) -> pb.RestoreResponse:
+        upload = self._uploads.get(upload_id)
+        if upload is None:  # it has expired, or this member has restarted
+            raise NotLeader
+        if upload.expiry is not None:
+            upload.expiry.cancel()
+        loop = asyncio.get_running_loop()
+        upload.expiry = loop.call_later(IDLE_S, self._discard, upload_id)
+        if not request.HasField("commit"):
+            is_first = request.HasField("begin")
+            job = upload.create if is_first else partial(upload.append, request.data)
+            await upload.scratch.run(job)
+            return pb.RestoreResponse(received_bytes=upload.size_bytes)
+        # A refusal here keeps the upload: the caller may authenticate again and repeat the commit.
+        require_write(await self._book.known(), caller, upload.begin.database)
+        if upload_id not in self._uploads:
+            raise NotLeader
+        upload.expiry.cancel()
+        try:
+            upload.verify(request.commit)
+            version = await self._commit(upload)
+        finally:
+            self._discard(upload_id)
+        return pb.RestoreResponse(version=version, received_bytes=upload.size_bytes)
+
+    async def _serve_abort(self, upload_id: bytes) -> bytes:
+        upload = self._uploads.get(upload_id)
+        if upload is not None and upload.work is not None:
+            upload.work.stopped = True  # the commit still uses the files, and deletes them
+        else:
+            self._discard(upload_id)
+        return b""
+
+    def _discard(self, upload_id: bytes) -> None:
+        upload = self._uploads.pop(upload_id, None)
+        if upload is not None:
+            if upload.expiry is not None:
+                upload.expiry.cancel()
+            if upload.work is not None:
+                upload.work.stopped = True
+            upload.scratch.close()
+
+    # --- committing -----------------------------------------------------------------------------
+    async def _commit(self, upload: _Spooled) -> int:
+        """Replace the database with the upload; return the new version."""
+        limit_s = self._limits.statements_s + upload.size_bytes / _SLOWEST_BYTES_PER_S
+        work = upload.work = Work(0, limit_s)
+        image = Image(upload.scratch, work.is_over)
+
+        def prepare() -> int:
+            work.begin()
+            return _contained(partial(image.prepare, upload.page_size))
+
+        size_bytes = await upload.scratch.run(prepare)
+        await self._require_space(size_bytes, copies=COPIES_ON_MEMBER)
+        held = await self._hold(upload.begin.database)
+        last = partial(_replacement, upload, image, held, work)
+        try:
+            outcome = await held.replace(lambda session: _contained(partial(last, session)))
+        except TransactionEnded:
+            raise NotLeader from None
+        except RequestTooLarge:
+            raise refused(FULL, "the leader's disk is full") from None
+        version: int = outcome.response.version
+        return version
+
+    async def _hold(self, name: str) -> Transaction:
+        """Take the writer of a database; wait as long as an idle transaction may keep it."""
+        for _ in range(1 + math.ceil(self._limits.idle_s / self._timeout_s)):
+            try:
+                with self._waiting:
+                    return await self._replica.databases.hold(name, self._limits.idle_s)
+            except (LeaderChanged, TransactionEnded):
+                raise NotLeader from None
+            except RequestTimeout:
+                continue
+        raise refused(BUSY, "the database is locked by another writer")
+
+    # --- disk space -----------------------------------------------------------------------------
+    async def _require_space(self, size_bytes: int, *, copies: int) -> None:
+        """Refuse a restore that would fill the disk of a member, which would stop that member.
+
+        Members that are unreachable or of an older release are not checked.
+        """
+        members = self._replica.members()
+        free = await asyncio.gather(*(self._free_bytes(member.id) for member in members))
+        for member, free_bytes in zip(members, free, strict=True):
+            needed_bytes = size_bytes * (1 if member.is_witness else copies)
+            if free_bytes < needed_bytes:
+                sizes = f"{_mib(needed_bytes)} needed, {_mib(free_bytes)} available"
+                raise refused(FULL, f"{member.name} lacks disk space ({sizes})")
+
+    async def _free_bytes(self, member_id: int) -> float:
+        try:
+            response = await self._replica.call_member(member_id, FREE_SPACE, b"", _SHORT_CALL_S)
+        except (PeerUnreachable, PeerFailed, OutcomeUnknown):
+            return math.inf
+        return int(msgpack.unpackb(response))
+
+    async def _serve_free_space(self, _payload: bytes) -> bytes:
+        packed: bytes = msgpack.packb(await self._replica.databases.available_bytes())
+        return packed
+
+
+def _contained(job: Callable[[], T]) -> T:
+    """Run a job on an upload. If the file triggers a defect, refuse it instead of stopping."""
+    try:
+        return job()
+    except DEFECTS as error:
+        raise defect(error) from error
+
+
+def _page_size(session: Session) -> int:
+    return int(next(iter(session.execute("PRAGMA page_size")))[0])
+
+
+def _mib(size_bytes: float) -> str:
+    return f"{size_bytes / (1 << 20):.1f} MiB"
+
+
+def _replacement(
+    upload: _Spooled, image: Image, held: Transaction, work: Work, session: Session
+) -> tuple[Outcome, Replacement | None]:
+    """(writer) Return the outcome and the new pages; no pages if the restore is a repetition."""
+    database, key = held.database, upload.begin.idempotency_key
+    newest = database.newest_frames
+    if key:
+        fingerprint = upload.digest.digest()
+        if (known := keys.find(session, key, newest, fingerprint)) is not None:
+            return Outcome(pb.ExecuteResponse(), writes=False, repeats=known[0]), None
+        keys.store(session, key, newest, fingerprint, b"")
+    if upload.begin.HasField("expected_version") and upload.begin.expected_version != 2 * newest:
+        raise refused(BUSY_SNAPSHOT, "the database has changed since it was read")
+    work.begin()
+    if work.stopped or _page_size(session) != upload.page_size:
+        raise refused(ERROR, "the restore was cancelled, or the database was created again")
+    size_bytes = image.take_over_state(session, newest)
+    if database.quota_bytes and size_bytes > max(database.quota_bytes, database.size_bytes):
+        sizes = f"it needs {size_bytes} bytes, and the database may have {database.quota_bytes}"
+        raise refused(FULL, f"{sizes}; raise the quota first")
+    if size_bytes > held.max_replacement_bytes:
+        sizes = f"it needs {_mib(size_bytes)}, and the limit is {_mib(held.max_replacement_bytes)}"
+        raise refused(TOO_LARGE, f"{sizes} while a server is missing or older")
+    return Outcome(pb.ExecuteResponse(), writes=True, tables=None), image.pages
+
+
+class Upload:
+    """Forwards the requests of one restore to the leader. Event loop only."""
+
+    def __init__(
+        self, replica: ReplicaPort, upload_id: bytes, timeout_s: float, commit_timeout_s: float
+    ) -> None:
+        """A commit may take ``commit_timeout_s``, and longer for a large file."""
+        self._replica = replica
+        self._id = upload_id
+        self._timeout_s = timeout_s
+        self._commit_timeout_s = commit_timeout_s
+        self._leader_id = 0  # that has the upload; 0 before it begins and after it ends
+        self._received_bytes = 0
+
+    @property
+    def open(self) -> bool:
+        """Whether the restore has begun and accepts further requests."""
+        return bool(self._leader_id)
+
+    async def step(self, request: pb.RestoreRequest, caller: Caller | None) -> pb.RestoreResponse:
+        """Forward a request and return the leader's response.
+
+        Raises DatabaseNotFound, an AuthRefusal, InvalidKey, TooManyRequests, NoLeader if the upload
+        was lost with its leader and had no effect, or OutcomeUnknown.
+        """
+        kind = request.WhichOneof("request")
+        if kind not in (("data", "commit") if self.open else ("begin",)):
+            await self.abort()
+            return _refusal(MISUSE, "the requests must be one begin, the data, and one commit")
+        payload = msgpack.packb([caller, self._id, request.SerializeToString()])
+        try:
+            packed = await self._send(payload, commits=kind == "commit")
+        except PeerFailed as error:
+            if not error.detail.startswith("unknown call "):
+                raise
+            remedy = "upgrade it, or move the leadership with `dqlite-py leader move`"
+            return _refusal(ERROR, f"the leader runs an older release; {remedy}")
+        except (NotLeader, PeerUnreachable):
+            raise NoLeader from None
+        leader_id, index, data = msgpack.unpackb(packed)
+        response = pb.RestoreResponse.FromString(data)
+        self._leader_id = 0 if response.version or response.HasField("error") else leader_id
+        self._received_bytes = response.received_bytes
+        if response.version:
+            await own_write_applied(self._replica, index, self._timeout_s)
+        return response
+
+    def _send(self, payload: bytes, *, commits: bool) -> Awaitable[bytes]:
+        if not self.open:
+            return self._replica.call_leader(STEP, payload, self._timeout_s)
+        timeout_s = IDLE_S
+        if commits:
+            timeout_s = self._commit_timeout_s + 2 * self._received_bytes / _SLOWEST_BYTES_PER_S
+        return self._replica.call_member(self._leader_id, STEP, payload, timeout_s)
+
+    async def abort(self) -> None:
+        """Make the leader delete an unfinished upload. Does nothing after the last response."""
+        leader_id, self._leader_id = self._leader_id, 0
+        if leader_id:
+            with suppress(DqliteError):  # the upload then expires on the leader
+                await self._replica.call_member(leader_id, ABORT, self._id, _SHORT_CALL_S)
+
+
+def _refusal(code: int, reason: str) -> pb.RestoreResponse:
+    return pb.RestoreResponse(error=values.statement_error(refused(code, reason)))

@@ -1,0 +1,154 @@
+"""Access to the b-trees of a database file without interpreting its schema.
+
+A schema can name collations, functions and modules that this server lacks, and SQLite then refuses
+to check or to vacuum the file. So the rows of ``sqlite_schema`` are temporarily replaced with
+placeholders: one plain table for each b-tree, which is a WITHOUT ROWID table if the b-tree is an
+index. VACUUM INTO copies the cells of such tables byte for byte and in their stored order, without
+comparing keys. The original rows are then put back, with the new root pages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from dqlite_py import lexer
+from dqlite_py.sqlite.renewal import quoted
+
+Connection: TypeAlias = Any  # of apsw, whose rows have any type
+
+_VIRTUAL_COLUMN: Final = 2  # in the column `hidden` of PRAGMA table_xinfo: it is not stored
+_SCHEMA: Final = "SELECT rowid, type, name, tbl_name, rootpage, sql FROM sqlite_schema"
+_INSERT: Final = """INSERT INTO sqlite_schema(rowid, type, name, tbl_name, rootpage, sql)
+    VALUES (?, ?, ?, ?, ?, ?)"""
+
+
+class SchemaRow(NamedTuple):
+    """A row of ``sqlite_schema``."""
+
+    rowid: int
+    kind: str
+    name: str
+    table: str
+    root_page: int
+    sql: str | None
+
+
+class BTree(NamedTuple):
+    """A table or an index, described by what its records store."""
+
+    row: SchemaRow
+    fields: tuple[str, ...]  # the type and default of each field, as in a column definition
+    key: tuple[str, ...]  # the collation and direction of each key field; empty with a rowid
+    ends_with_rowid: bool = False  # it is an index of a table with rowids
+
+    @property
+    def placeholder(self) -> str:
+        """The name of its placeholder table."""
+        return f"btree_{self.row.root_page}"
+
+    @property
+    def columns(self) -> list[str]:
+        """The column names of its placeholder table."""
+        return [f"field_{number}" for number in range(len(self.fields))]
+
+    def placeholder_for_reading(self) -> str:
+        """Return a CREATE TABLE that reads the records in stored order and needs no collation.
+
+        A record that is older than an ALTER TABLE ADD COLUMN lacks the last fields, so the
+        placeholder has the original defaults.
+        """
+        columns = [f"{name} {field}" for name, field in zip(self.columns, self.fields, strict=True)]
+        return self._create(columns, self.columns[:1] if self.key else [])
+
+    def placeholder_for_writing(self) -> str:
+        """Return a CREATE TABLE that stores values unchanged, in the order of the original."""
+        key = [f"{name} {order}" for name, order in zip(self.columns, self.key, strict=False)]
+        return self._create(self.columns, key if self.row.kind == "table" else self.columns[:1])
+
+    def _create(self, columns: Sequence[str], key: Sequence[str]) -> str:
+        start = f"CREATE TABLE {self.placeholder}({', '.join(columns)}"
+        return f"{start}, PRIMARY KEY({', '.join(key)})) WITHOUT ROWID" if key else f"{start})"
+
+
+def schema_rows(connection: Connection) -> list[SchemaRow]:
+    """Return all rows of ``sqlite_schema``."""
+    return [SchemaRow(*row) for row in connection.execute(_SCHEMA)]
+
+
+def describe(connection: Connection, rows: Iterable[SchemaRow]) -> list[BTree]:
+    """Return the b-trees of the given objects. The original schema must be in force."""
+    trees = []
+    for row in rows:
+        kind = row.kind.lower()
+        if kind not in ("table", "index") or not row.root_page:
+            continue
+        # For a table, this pragma returns rows only if it is WITHOUT ROWID.
+        stored = connection.execute(f"PRAGMA index_xinfo({quoted(row.name)})").fetchall()
+        key = tuple(
+            f"COLLATE {quoted(collation)}{' DESC' if is_descending else ''}"
+            for _, _, _, is_descending, collation, is_key in stored
+            if is_key
+        )
+        if kind == "index":
+            trees.append(BTree(row, ("",) * len(stored), key, stored[-1][1] == -1))
+            continue
+        fields = _fields(connection, row)
+        order = [column[1] for column in stored] or list(fields)
+        trees.append(BTree(row._replace(kind=kind), tuple(fields[cid] for cid in order), key))
+    return trees
+
+
+def _fields(connection: Connection, table: SchemaRow) -> dict[int, str]:
+    """Return the type and default of each stored column of a table, by column number."""
+    columns = connection.execute(f"PRAGMA table_xinfo({quoted(table.name)})").fetchall()
+    is_strict = "strict" in (table.sql or "").rpartition(")")[2].lower()
+    fields = {}
+    for cid, _, declared, _, default, _, hidden in columns:
+        if hidden == _VIRTUAL_COLUMN:
+            continue
+        has_affinity = declared and not (is_strict and declared.upper() == "ANY")
+        fields[cid] = quoted(declared) if has_affinity else ""
+        if default is not None:
+            is_one_token = len(list(lexer.tokens(default))) == 1
+            fields[cid] += f" DEFAULT {default}\n" if is_one_token else f" DEFAULT ({default}\n)"
+    return fields
+
+
+def placeholder_rows(trees: Iterable[BTree]) -> list[SchemaRow]:
+    """Return the schema in which each b-tree is read through its placeholder."""
+    return [
+        SchemaRow(
+            number,
+            "table",
+            tree.placeholder,
+            tree.placeholder,
+            tree.row.root_page,
+            tree.placeholder_for_reading(),
+        )
+        for number, tree in enumerate(trees, 1)
+    ]
+
+
+def original_rows(
+    connection: Connection, rows: Iterable[SchemaRow], trees: Iterable[BTree]
+) -> list[SchemaRow]:
+    """Return ``rows`` with the root pages that their placeholders have in a copy of the file."""
+    placed = {row.name: row.root_page for row in schema_rows(connection)}
+    root_pages: Mapping[int, int] = {tree.row.rowid: placed[tree.placeholder] for tree in trees}
+    return [row._replace(root_page=root_pages.get(row.rowid, 0)) for row in rows]
+
+
+def write_schema(connection: Connection, rows: Iterable[SchemaRow]) -> None:
+    """Replace all rows of ``sqlite_schema``, and make the connection load the new schema."""
+    connection.execute("PRAGMA writable_schema=ON; BEGIN; DELETE FROM sqlite_schema")
+    connection.executemany(_INSERT, rows)
+    connection.execute("COMMIT; PRAGMA writable_schema=RESET")
+
+
+def copy_records(source: Connection, target: Connection, tree: BTree) -> None:
+    """Insert all records of a table's placeholder into its placeholder in another file."""
+    columns = tree.columns if tree.key else ["rowid", *tree.columns]
+    names, marks = ", ".join(columns), ", ".join("?" * len(columns))
+    records = source.execute(f"SELECT {names} FROM {tree.placeholder}")  # noqa: S608
+    target.executemany(f"INSERT INTO {tree.placeholder}({names}) VALUES ({marks})", records)  # noqa: S608

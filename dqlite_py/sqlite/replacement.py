@@ -1,0 +1,61 @@
+"""Writes all pages of another database file into the virtual WAL, as one commit."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterable
+from typing import Final, TypeAlias
+
+from dqlite_py.errors import DiskFailed, RequestTooLarge
+from dqlite_py.vfs.frames import FrameBatch, inject
+from dqlite_py.vfs.genesis import genesis_image, page_count_of
+from dqlite_py.vfs.wal import VirtualWal, WalIndex
+
+Replacement: TypeAlias = Callable[[int], Iterable[bytes]]
+"""Returns a file in chunks of the given size: UTF-8, with incremental vacuum and our page size."""
+
+LOCK_BYTE: Final = 1 << 30  # SQLite never writes the page that holds it (file format, section 1.4)
+_CHUNK_BYTES: Final = 256 << 10
+# Fields of the database header. Source: SQLite database file format, section 1.3.
+_JOURNAL_FORMAT, _SCHEMA_COOKIE, _VACUUM_MODE = slice(18, 20), slice(40, 44), slice(64, 68)
+
+
+def write_pages(
+    wal: VirtualWal,
+    index: WalIndex,
+    replacement: Replacement,
+    *,
+    schema_version: int,
+    keys_hold: bool,
+    kept_frames: int,
+) -> None:
+    """Append the pages and publish them together; memory takes the first ``kept_frames``.
+
+    The new header has the given schema cookie and foreign-key marker (see ``vfs/genesis``). Raises
+    RequestTooLarge if the disk is full, or what ``replacement`` raises; nothing is published then.
+    """
+    page_size = wal.page_size
+    lock_page = LOCK_BYTE // page_size + 1
+    next_page, page_count, ahead = 1, 0, 0
+    for chunk in replacement(_CHUNK_BYTES):
+        images = [chunk[at : at + page_size] for at in range(0, len(chunk), page_size)]
+        if next_page == 1:
+            images[0] = _first_page(images[0], schema_version, keys_hold=keys_hold)
+            page_count = page_count_of(images[0])
+        pages = tuple(page for page in enumerate(images, next_page) if page[0] != lock_page)
+        next_page += len(images)
+        batch = FrameBatch(page_size, page_count, pages)
+        try:
+            ahead = inject(wal, index, batch, ahead, kept_frames, is_last=next_page > page_count)
+        except DiskFailed as error:
+            if getattr(error.__cause__, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
+                raise RequestTooLarge from error
+            raise
+
+
+def _first_page(image: bytes, schema_version: int, *, keys_hold: bool) -> bytes:
+    page, genesis = bytearray(image), genesis_image(len(image), keys_hold=keys_hold)
+    for where in (_JOURNAL_FORMAT, _VACUUM_MODE):
+        page[where] = genesis[where]
+    page[_SCHEMA_COOKIE] = (schema_version & 0xFFFFFFFF).to_bytes(4, "big")
+    return bytes(page)

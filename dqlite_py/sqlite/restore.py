@@ -1,0 +1,327 @@
+"""Turns an uploaded SQLite file into pages that can replace those of a replicated database.
+
+A damaged page in a replicated database stops every member, so the upload is checked thoroughly
+before any of it is replicated. It is then rebuilt with the settings that all replicated databases
+share: their page size, UTF-8 and incremental vacuum. All of this happens in temporary files, and
+every failure is a refusal of the restore, never a failure of the server.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import field
+from itertools import islice
+from typing import Final
+
+import apsw
+
+from dqlite_py.records import dataclass
+from dqlite_py.sqlite import btrees, change_log, renewal
+from dqlite_py.sqlite.btrees import BTree, Connection, SchemaRow
+from dqlite_py.sqlite.guard import OURS, Guard
+from dqlite_py.sqlite.integrity import table_problems
+from dqlite_py.sqlite.renewal import quoted
+from dqlite_py.sqlite.scratch_vfs import ScratchFiles, ScratchVFS
+from dqlite_py.sqlite.statements import MEMORY_BYTES_MAX, StatementError
+from dqlite_py.vfs.genesis import HEADER_BYTES, PAGE_SIZES, page_count_of
+
+BUSY: Final = apsw.SQLITE_BUSY
+UPLOAD: Final = "upload"  # the file that the caller provides
+PREPARED: Final = "prepared"  # the file that ``prepare`` makes of it
+
+# Fields of the database header. Source: SQLite database file format, section 1.3.
+_MAGIC: Final = b"SQLite format 3\0"
+_PAGE_SIZE, _JOURNAL_FORMAT, _CHANGE_COUNTER = slice(16, 18), slice(18, 20), slice(24, 28)
+_SCHEMA_FORMAT, _USER_VERSION, _APPLICATION_ID = slice(44, 48), slice(60, 64), slice(68, 72)
+_COUNT_VALID_FOR: Final = slice(92, 96)
+_WAL, _ROLLBACK_JOURNAL = b"\2\2", b"\1\1"
+
+_PROGRESS_STEPS: Final = 20_000
+_PROBLEMS_MAX: Final = 100  # PRAGMA integrity_check reports no more for one table
+_COPIED_ROWS: Final = 16  # at a time; a stored response has up to 1 MiB
+# PRAGMA integrity_check reports these for rows that violate a constraint, which is not damage.
+_VIOLATIONS: Final = (
+    *("NULL value in ", "NUMERIC value in ", "TEXT value in ", "non-"),
+    "CHECK constraint failed",
+)
+_STRUCTURAL: Final = "*** in database main ***"  # begins its report of damaged b-trees
+_KEPT_OBJECTS: Final = f"""SELECT type, name, sql FROM sqlite_schema
+    WHERE tbl_name GLOB '{OURS}*' AND tbl_name NOT GLOB '{OURS}changes*'
+    AND tbl_name NOT GLOB '{renewal.STAMP}*' AND sql NOT NULL ORDER BY type <> 'table'"""  # noqa: S608
+
+
+def refused(code: int, reason: str) -> StatementError:
+    """Return the error for a restore that has changed nothing."""
+    message = f"cannot restore the file: {reason}. The database is unchanged"
+    return StatementError(code=code, message=message, statement=0, offset=-1)
+
+
+def _damaged(detail: str) -> StatementError:
+    detail = " ".join(detail.removeprefix(_STRUCTURAL).split("\n", 2)[:2]).strip()
+    return refused(apsw.SQLITE_CORRUPT, f"it is damaged ({detail})")
+
+
+@contextmanager
+def refusing() -> Iterator[None]:
+    """Turn any failure of work on the temporary files into a StatementError."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise refused(apsw.SQLITE_FULL, "the leader's disk is full") from error
+        raise refused(apsw.SQLITE_IOERR, f"the leader's disk failed ({error})") from error
+    except apsw.InterruptError as error:
+        reason = "checking it took too much time or memory"
+        raise refused(apsw.SQLITE_INTERRUPT, reason) from error
+    except (apsw.CorruptError, apsw.NotADBError) as error:
+        if "malformed database schema" in str(error):
+            raise refused(apsw.SQLITE_CORRUPT, f"the server cannot load it ({error})") from error
+        raise _damaged(str(error)) from error
+    except apsw.Error as error:
+        raise refused(getattr(error, "result", apsw.SQLITE_ERROR), str(error)) from error
+    except UnicodeError as error:
+        reason = "its schema, or a UTF-16 value, contains text that is not valid Unicode"
+        raise refused(apsw.SQLITE_ERROR, reason) from error
+    except MemoryError as error:
+        raise refused(apsw.SQLITE_NOMEM, "the leader is out of memory") from error
+
+
+@dataclass(slots=True)
+class _Findings:
+    """What SQLite's integrity check left open."""
+
+    unchecked: set[str] = field(default_factory=set)  # tables, in lower case
+    stale_indexes: list[str] = field(default_factory=list)  # see ``renewal``
+
+
+class Image:
+    """The temporary files of one restore. Its methods block, and run one at a time."""
+
+    def __init__(self, files: ScratchFiles, is_over: Callable[[], bool]) -> None:
+        """``is_over`` returns true once the work should be interrupted."""
+        self._files = files
+        self._is_over = is_over
+
+    # --- before the restore has the writer ------------------------------------------------------
+    def prepare(self, page_size: int) -> int:
+        """Check ``UPLOAD``, rebuild it as ``PREPARED`` and delete it; return the new size in bytes.
+
+        The server's own tables in the upload are left out. Raises StatementError.
+        """
+        with refusing():
+            header = self._check_header()
+            with self._connect(UPLOAD) as source:
+                rows = btrees.schema_rows(source)
+                all_trees = btrees.describe(source, rows)
+                rows = _user_objects(rows)
+                trees = [tree for tree in all_trees if not _is_ours(tree.row.table)]
+                findings = _check_tables(source, trees)
+                btrees.write_schema(source, btrees.placeholder_rows(all_trees))
+                _check_btrees(source, trees, findings.unchecked)
+                btrees.write_schema(source, btrees.placeholder_rows(trees))
+                if source.pragma("encoding") == "UTF-8":
+                    self._copy_cells(source, page_size, header)
+                    stale_indexes = findings.stale_indexes
+                else:
+                    self._transcode(source, page_size, trees)
+                    stale_indexes = [tree.row.name for tree in trees if tree.row.kind == "index"]
+            self._files.remove(UPLOAD)
+            self._copy_header_fields(header, _USER_VERSION, _APPLICATION_ID)
+            with self._connect(PREPARED) as target:
+                btrees.write_schema(target, btrees.original_rows(target, rows, trees))
+                _rebuild_indexes(target, stale_indexes)
+            return self._size_bytes()
+
+    def _check_header(self) -> bytes:
+        """Refuse a file that is truncated or no database; return its header, empty if it is empty.
+
+        SQLite itself would read the missing end of a page as zeros.
+        """
+        with closing(self._files.open(UPLOAD)) as file:
+            size_bytes, header = file.size(), file.pread(HEADER_BYTES, 0)
+            if not size_bytes:
+                return b""
+            stored = int.from_bytes(header[_PAGE_SIZE], "big")
+            page_size = 65536 if stored == 1 else stored
+            if not header.startswith(_MAGIC) or page_size not in PAGE_SIZES:
+                raise refused(apsw.SQLITE_NOTADB, "it is not a SQLite database")
+            page_count = page_count_of(header)
+            if not page_count or header[_CHANGE_COUNTER] != header[_COUNT_VALID_FOR]:
+                page_count = -(-size_bytes // page_size)  # written by SQLite before 3.7.0
+            if size_bytes < page_count * page_size:
+                detail = f"{size_bytes} of {page_count * page_size} bytes"
+                raise refused(apsw.SQLITE_CORRUPT, f"it is truncated ({detail})")
+            if header[_JOURNAL_FORMAT] == _WAL:  # an upload comes without a -wal file
+                file.pwrite(_ROLLBACK_JOURNAL, _JOURNAL_FORMAT.start)
+        return header
+
+    def _copy_cells(self, source: Connection, page_size: int, header: bytes) -> None:
+        """Copy all b-trees without decoding a record."""
+        source.execute(f"PRAGMA page_size={page_size}; PRAGMA auto_vacuum=INCREMENTAL")
+        source.execute(f"VACUUM INTO 'file:{PREPARED}?reserve=0'")
+        if any(header[_SCHEMA_FORMAT]):  # before format 4, a DESC index is in ascending order
+            self._copy_header_fields(header, _SCHEMA_FORMAT)
+
+    def _transcode(self, source: Connection, page_size: int, trees: Sequence[BTree]) -> None:
+        """Copy all tables from UTF-16 to UTF-8. Indexes are left empty: their order changes."""
+        with self._connect(PREPARED) as target, _converting():
+            target.execute(f"PRAGMA page_size={page_size}; PRAGMA auto_vacuum=INCREMENTAL; BEGIN")
+            for tree in trees:
+                target.execute(tree.placeholder_for_writing())
+                if tree.row.kind == "table":
+                    btrees.copy_records(source, target, tree)
+            target.execute("COMMIT")
+
+    def _copy_header_fields(self, header: bytes, *fields: slice) -> None:
+        with closing(self._files.open(PREPARED)) as file:
+            for where in fields:
+                file.pwrite(header[where], where.start)
+
+    # --- while the restore has the writer -------------------------------------------------------
+    def take_over_state(self, session: Connection, newest: int) -> int:
+        """Give ``PREPARED`` the server's own state of the database; return its size in bytes.
+
+        Idempotency keys are kept. The change log keeps its setting and restarts behind log entry
+        ``newest``, so a feed that was following must reread. Raises StatementError, or apsw.Error
+        if ``session``, the writer of the database, fails.
+        """
+        objects = session.execute(_KEPT_OBJECTS).fetchall()
+        ((kept_bytes,),) = session.execute(change_log.ASKS).fetchall()
+        with self._connect(PREPARED) as target:
+            with refusing():
+                target.execute("BEGIN")
+                for _, _, sql in objects:
+                    target.execute(sql)
+            for kind, name, _ in objects:
+                if kind == "table":
+                    _copy_rows(session, target, name)
+            with refusing():
+                change_log.switch(target, kept_bytes, newest)
+                target.execute("COMMIT")
+                return self._size_bytes()
+
+    def pages(self, chunk_bytes: int) -> Iterator[bytes]:
+        """Yield the content of ``PREPARED`` in chunks. Raises StatementError."""
+        with refusing(), closing(self._files.open(PREPARED)) as file:
+            for offset in range(0, file.size(), chunk_bytes):
+                yield file.pread(chunk_bytes, offset)
+
+    def _size_bytes(self) -> int:
+        with closing(self._files.open(PREPARED)) as file:
+            return file.size()
+
+    @contextmanager
+    def _connect(self, name: str) -> Iterator[Connection]:
+        """Open a file with the functions and limits that decide whether a member can load it."""
+        vfs = ScratchVFS(self._files)
+        max_memory_bytes = apsw.memory_used() + MEMORY_BYTES_MAX
+        flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_URI
+        connection = None
+        try:
+            with refusing():
+                connection = apsw.Connection(name, flags=flags, vfs=vfs.vfs_name)
+                connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
+                Guard.of(connection)
+                connection.set_progress_handler(
+                    lambda: self._is_over() or apsw.memory_used() > max_memory_bytes,
+                    _PROGRESS_STEPS,
+                )
+                for setting in ("journal_mode=OFF", "ignore_check_constraints=1", "temp_store=1"):
+                    connection.execute(f"PRAGMA {setting}").fetchall()
+            yield connection
+        finally:
+            if connection is not None:
+                connection.close(True)
+            vfs.unregister()
+
+
+def _is_ours(name: str) -> bool:
+    return name.lower().startswith(OURS)
+
+
+def _user_objects(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
+    """Return the schema without the server's tables, which a backup or a snapshot contains."""
+    kept = [row for row in rows if not _is_ours(row.table)]
+    for row in kept:
+        if _is_ours(row.name):
+            reason = f"the name of {row.kind} {row.name} begins with the reserved prefix {OURS}"
+            raise refused(apsw.SQLITE_AUTH, reason)
+    return kept
+
+
+def _check_tables(source: Connection, trees: Sequence[BTree]) -> _Findings:
+    """Run SQLite's integrity check on each table and its indexes. Raises StatementError."""
+    findings = _Findings()
+    version_dependent: dict[str, list[str]] = {}
+    for index in renewal.doubtful(source):
+        version_dependent.setdefault(index.table, []).append(index.name)
+    for table in (tree.row.name for tree in trees if tree.row.kind == "table"):
+        problems = table_problems(source, table)
+        if problems is None:
+            findings.unchecked.add(table.lower())
+            continue
+        indexes = version_dependent.get(table, [])
+        for problem in problems:
+            is_stale = any(f"index {index} " in f"{problem} " for index in indexes)
+            if not is_stale and not problem.startswith(_VIOLATIONS):
+                raise _damaged(problem)
+        if problems:
+            findings.stale_indexes += indexes
+        if len(problems) >= _PROBLEMS_MAX:
+            findings.unchecked.add(table.lower())
+    return findings
+
+
+def _check_btrees(source: Connection, trees: Sequence[BTree], unchecked: set[str]) -> None:
+    """Check the structure of the whole file through the placeholders. Raises StatementError.
+
+    For the ``unchecked`` tables, also rule out what would make a query fail with SQLITE_CORRUPT: a
+    record that cannot be decoded, or an index entry for a row that does not exist.
+    """
+    # Structural problems are reported first. Any other is about the key of a placeholder.
+    ((problem,),) = source.execute("PRAGMA quick_check(1)").fetchall()
+    if problem.startswith(_STRUCTURAL):
+        raise _damaged(problem)
+    tables = {tree.row.name.lower(): tree for tree in trees if tree.row.kind == "table"}
+    for tree in trees:
+        if tree.row.table.lower() not in unchecked:
+            continue
+        last = f"entry.{tree.columns[-1]}"
+        is_bad = f"typeof({last}) = ''"  # never true, but SQLite decodes the record
+        if tree.ends_with_rowid:
+            rows = tables[tree.row.table.lower()].placeholder
+            exists = f"EXISTS (SELECT 1 FROM {rows} WHERE rowid = {last})"  # noqa: S608
+            is_bad = f"typeof({last}) <> 'integer' OR NOT {exists}"
+        query = f"SELECT 1 FROM {tree.placeholder} AS entry WHERE {is_bad} LIMIT 1"  # noqa: S608
+        if source.execute(query).fetchall():
+            raise _damaged(f"index {tree.row.name} refers to a row that does not exist")
+
+
+@contextmanager
+def _converting() -> Iterator[None]:
+    try:
+        yield
+    except (apsw.SQLError, apsw.ConstraintError, apsw.TooBigError) as error:
+        reason = f"it must be converted from UTF-16 or reindexed, which failed ({error})"
+        raise refused(apsw.SQLITE_ERROR, reason) from error
+
+
+def _rebuild_indexes(target: Connection, names: Sequence[str]) -> None:
+    """Rebuild the named indexes, then do what a new leader does before its first write."""
+    with _converting():
+        for name in names:
+            target.execute(f"REINDEX main.{quoted(name)}")
+    for dropped in renewal.renew(target):
+        reason = f"index {dropped.index_name} cannot be rebuilt ({dropped.reason})"
+        raise refused(apsw.SQLITE_ERROR, reason)
+
+
+def _copy_rows(session: Connection, target: Connection, table: str) -> None:
+    """Copy a table of the server. Only a failure of ``target`` is a refusal."""
+    with closing(session.execute(f"SELECT * FROM {quoted(table)}")) as cursor:  # noqa: S608
+        while rows := list(islice(cursor, _COPIED_ROWS)):
+            marks = ", ".join("?" * len(rows[0]))
+            with refusing():
+                target.executemany(f"INSERT INTO {quoted(table)} VALUES ({marks})", rows)  # noqa: S608
