@@ -65,6 +65,7 @@ REPEATS_MAX = 5  # of a transaction that is lost each time
 # Servers forget keys after 100,000 entries of their log, and refuse one that is as old.
 VERSION_OLD_S = 20.0
 SAVEPOINTS = {"SAVEPOINT", "RELEASE", "ROLLBACK TO"}
+READS_BELONG = {"IMMEDIATE", "SERIALIZABLE"}  # isolation levels whose transactions cover reads
 STREAMED_MAX = 256  # queries of which it is remembered
 REPEATED_MAX = 256
 KEY_TOO_OLD = "the idempotency key is too old"
@@ -310,6 +311,7 @@ class Session:
             connection=self.kept.state,
             reads=self._reads.messages(),
             packs_rows=True,
+            implicit=first is not None and self.isolation_level not in READS_BELONG,
         )
         transaction = await self._start(begin, first)
         self._rests_on, self._reads = self._reads, Reads()

@@ -182,6 +182,8 @@ class Transaction:
             # Of a conflict clause that says so, and of its own interruption of a write, a program
             # knows that it ends everything.
             foreseen = isinstance(error, IntegrityError) or str(error) == INTERRUPTED
+            # As in sqlite3, a statement that does not compile begins no implicit transaction.
+            foreseen |= self.begin.implicit and self._sequence == BEGIN_SEQUENCE + 1
             self.lost = not (self.open or foreseen)
             try:
                 raise error
