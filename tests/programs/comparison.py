@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from contextlib import ExitStack, closing
 from random import Random
@@ -61,7 +62,7 @@ class Comparison:
                     self._take_turn(self._random.choice(self._clients))
                 self._check_copies(admin, feed)
             except Exception as error:
-                error.add_note("\n".join([f"seed {self._seed}, last steps:", *self._history[-25:]]))
+                error.add_note("\n".join([f"seed {self._seed}, last steps:", *self._history[-80:]]))
                 raise
         self._path.unlink()
 
@@ -97,7 +98,8 @@ class Comparison:
         found, expected = perform(client.real, step), perform(client.model, step)
         if found != expected:
             raise AssertionError(f"cluster: {found!r:.1000}\nsqlite3: {expected!r:.1000}")
-        step_bytes = len(repr(step.parameters)) + len(repr(found)) + 1000
+        large_bytes = sum(map(int, re.findall(r"'(?:str|bytes)', (\d+)", repr(found))))
+        step_bytes = len(repr(step.parameters)) + len(repr(found)) + 2 * large_bytes + 3000
         is_open = client.model.in_transaction
         self._transaction_bytes = self._transaction_bytes + step_bytes if is_open else 0
 

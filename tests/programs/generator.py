@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from hashlib import sha256
 from random import Random
 from typing import NamedTuple
 
@@ -16,7 +17,7 @@ TABLES = ("t0", "t1", "t2")
 COLUMNS = ("a", "b", "c", "d", "e")
 SHAPES = (
     "(a, b)",
-    "(b TEXT, a INT, c REAL)",
+    "(b TEXT, a INT, c NUMERIC)",
     "(id INTEGER PRIMARY KEY, a UNIQUE, b)",
     "(id INTEGER PRIMARY KEY AUTOINCREMENT, a INT CHECK (a <> 7), c BLOB)",
     "(a NOT NULL PRIMARY KEY, b NOT NULL DEFAULT 0)",
@@ -28,7 +29,7 @@ SHAPES = (
     "(a ANY, b INT, c TEXT) STRICT",
 )
 TRIGGERS = (
-    "AFTER INSERT ON {0} BEGIN INSERT INTO audit VALUES ('{0}', changes()); END",
+    "AFTER INSERT ON {0} BEGIN INSERT INTO audit VALUES ('{0}', new.a); END",
     "AFTER UPDATE ON {0} BEGIN DELETE FROM {1} WHERE a = 3;"
     " INSERT INTO audit VALUES (1, changes()); END",
     "AFTER DELETE ON {0} BEGIN UPDATE audit SET n = n + 1; END",
@@ -58,12 +59,20 @@ def perform(connection, step):
             return getattr(connection, step.sql)(), connection.in_transaction
         cursor = connection.cursor()
         (cursor.executemany if step.is_many else cursor.execute)(step.sql, step.parameters)
-        rows = sorted(map(repr, cursor.fetchall()))
+        rows = sorted(repr(tuple(map(_shortened, row))) for row in cursor.fetchall())
         names = [column[0] for column in cursor.description or ()]
         return names, rows, cursor.rowcount, connection.in_transaction
     except sqlite3.Error as error:
         kind = next(kind for kind in type(error).__mro__ if kind.__module__ == "sqlite3")
         return kind.__name__, str(error), connection.in_transaction
+
+
+def _shortened(value):
+    """Replace a large value by its digest, so that a failure is readable."""
+    if isinstance(value, str | bytes) and len(value) > 500:
+        data = value.encode() if isinstance(value, str) else value
+        return type(value).__name__, len(value), sha256(data).hexdigest()[:16]
+    return value
 
 
 def program(seed, length, *, isolation_level="DEFERRED", large_bytes=400_000):
