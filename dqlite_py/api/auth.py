@@ -43,7 +43,7 @@ def routes(service: AuthService, headers: HeaderFiller) -> list[Route]:
         *(
             route(
                 AUTH + method,
-                _answered(special.get(method, service.change), headers),
+                _answered(service, special.get(method, service.change), headers),
                 # etcd behaviour: otherwise nobody could log in.
                 Access.ANYBODY if method == "Authenticate" else Access.JUDGED,
             )
@@ -53,8 +53,15 @@ def routes(service: AuthService, headers: HeaderFiller) -> list[Route]:
     ]
 
 
-def _answered(work: Work, headers: HeaderFiller) -> Callable[[Any, Call], Awaitable[Any]]:
+def _answered(
+    service: AuthService, work: Work, headers: HeaderFiller
+) -> Callable[[Any, Call], Awaitable[Any]]:
     async def handle(request: Any, call: Call) -> Any:
+        if call.caller is not None:
+            # The check for the role root ignores the caller's revision, so a token that was revoked
+            # while this member lagged must be refused here.
+            await service.newest()
+            await service.caller(call.metadata, call.certificate_name)
         return headers.fill(await work(request, call.caller))
 
     return handle

@@ -198,6 +198,8 @@ class Gate:
         if access in _ROOT:
             # The newest state there is: what was revoked before this call does not count.
             state = await (auth.book.known() if access in _HERE else auth.newest())
+            if state.version != known.version:  # the token may have been revoked too
+                caller = await auth.caller(call.metadata, call.certificate_name) or ANONYMOUS
             state.require_root(caller)
         elif access in _USER:
             (await auth.book.known()).require_user(caller)
