@@ -12,6 +12,7 @@ from tests.mutants import (
     node,
     raft,
     services,
+    stale_state,
     storage,
 )
 from tests.mutants.mutant import Mutant
@@ -22,6 +23,7 @@ CATALOGUE: Final[tuple[Mutant, ...]] = (
     *database.MUTANTS,
     *node.MUTANTS,
     *held_back.MUTANTS,
+    *stale_state.MUTANTS,
     *services.MUTANTS,
     *authentication.MUTANTS,
     *concurrency.MUTANTS,

@@ -1,0 +1,83 @@
+"""Breakages by which a member decides from stale state, or a snapshot never arrives."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.mutants.mutant import Mutant
+
+_STALE: Final = ("test_a_stale_member_gives_no_result_from_its_old_state",)
+_CHURN: Final = ("test_a_step_finishes_while_databases_come_and_go",)
+
+MUTANTS: Final = (
+    Mutant(
+        name="refusals-are-not-rechecked",
+        within="Router._recheck",
+        old="not refusal.MAY_BE_STALE",
+        new="True",
+        slip="a refusal changes nothing, so it seems to need no quorum",
+        breaks="rule 26: a refusal counts only after a read barrier",
+        chosen_from="design",
+        likely=_STALE,
+    ),
+    Mutant(
+        name="deposed-leader-forwards-what-it-authorized",
+        within="Router._recheck",
+        old="accepted_term and accepted_term != self._leadership.term",
+        new="False",
+        slip="the new leader is trusted to authorize the request",
+        breaks="rule 26: a request that a deposed leader authorized does not reach the new one",
+        chosen_from="design",
+        likely=_STALE,
+    ),
+    Mutant(
+        name="deposed-leader-moves-leadership-to-itself",
+        within="_MaintenanceCalls.move_leader",
+        old="await self._replica.barrier()",
+        new="",
+        slip="the member knows that it leads",
+        breaks="rule 26: a result without a log entry needs a read barrier",
+        chosen_from="design",
+        likely=_STALE,
+    ),
+    Mutant(
+        name="revoked-token-passes-the-gate-of-a-lagging-member",
+        within="Gate._admit",
+        old="state.version != known.version",
+        new="False",
+        slip="the caller has been identified already",
+        breaks="a token ends with its user's password",
+        chosen_from="design",
+        likely=_STALE,
+    ),
+    Mutant(
+        name="revoked-token-changes-users-through-a-lagging-member",
+        within="_answered",
+        old="await service.newest()",
+        new="",
+        slip="the leader authorizes each change",
+        breaks="a token ends with its user's password",
+        chosen_from="design",
+        likely=_STALE,
+    ),
+    Mutant(
+        name="any-catalogue-change-invalidates-the-stage",
+        within="SnapshotSource.current",
+        old="self._history.first_with(to)",
+        new="self._history.latest.index",
+        slip="every version of the catalogue is taken for a change of members",
+        breaks="rule 17: a change of the catalogue never restarts a snapshot",
+        chosen_from="design",
+        likely=_CHURN,
+    ),
+    Mutant(
+        name="log-is-trimmed-during-an-installation",
+        within="SnapshotSource.floor",
+        old="self._catch_ups.floors()",
+        new="[]",
+        slip="the snapshot has arrived, so its recipient seems to be done",
+        breaks="rule 17: the recipient of a snapshot continues from the log",
+        chosen_from="design",
+        likely=("test_a_member_that_installs_slowly_continues_from_the_log",),
+    ),
+)

@@ -1,0 +1,94 @@
+"""Snapshots, copies and repairs under constant changes of the catalogue; see ``starvation``."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from dqlite_py.replica import catch_up
+from tests.kit.sim_cluster import SimCluster, SimReplica
+from tests.kit.sim_scenes import (
+    assert_identical,
+    leader_of,
+    play,
+    put_many,
+    settle_follower,
+    slow_down,
+)
+from tests.replica.test_replica_rules_snapshots import leave_behind
+from tests.simulation.starvation import STEPS, run
+
+SLOW_INSTALL_S = 20.0
+
+
+@pytest.mark.parametrize("step", STEPS)
+def test_a_step_finishes_while_databases_come_and_go(tmp_path: Path, step: str) -> None:
+    assert run(1, tmp_path, (step,))[step] == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(2, 12))
+def test_all_steps_finish_while_databases_come_and_go(tmp_path: Path, seed: int) -> None:
+    assert set(STEPS) <= set(run(seed, tmp_path))
+
+
+async def installing(cluster: SimCluster, install_s: float) -> SimReplica:
+    """Return a member that has received a snapshot and takes ``install_s`` to install it."""
+    behind = await leave_behind(cluster)
+    await behind.start()
+    install = behind.parts.installer._install
+
+    async def slowly(message: object) -> None:
+        await asyncio.sleep(install_s)
+        await install(message)  # type: ignore[arg-type]
+
+    behind.parts.installer._install = slowly  # type: ignore[method-assign]
+    await cluster.wait_for(lambda: behind.sink.busy, "a snapshot")
+    return behind
+
+
+async def write_and_trim(leader: SimReplica) -> None:
+    await put_many(leader, "during", 40)
+    await leader.replica.checkpoint()
+
+
+def test_a_member_that_installs_slowly_continues_from_the_log(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        behind = await installing(cluster, SLOW_INSTALL_S)
+        await asyncio.sleep(SLOW_INSTALL_S - 5)
+        await write_and_trim(leader_of(cluster))
+        await settle_follower(cluster, behind)
+        assert behind.snapshots_received == 1
+        await assert_identical(cluster)
+
+    play(tmp_path, scene)
+
+
+def test_a_member_that_is_stuck_in_an_installation_does_not_pin_the_log(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await installing(cluster, 2 * catch_up.RETENTION_S)
+        leader = leader_of(cluster)
+        sent = leader.snapshots.floor
+        assert sent is not None
+        leader.snapshots.send = lambda message: None  # type: ignore[method-assign]
+        await asyncio.sleep(catch_up.RETENTION_S + SLOW_INSTALL_S)
+        await write_and_trim(leader)
+        assert leader.first_index > sent + 1
+
+    play(tmp_path, scene)
+
+
+def test_a_check_covers_every_database_although_one_is_dropped_meanwhile(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        for name in ("first", "second", "third"):
+            await leader.replica.databases.create(name)
+        slow_down(leader, "first-checkpoint", 1.0)
+        checking = asyncio.ensure_future(leader.replica.check_databases())
+        await asyncio.sleep(0.5)
+        await leader.replica.databases.drop("first")
+        assert {"second", "third"} <= {checked.name for checked in await checking}
+
+    play(tmp_path, scene, size=1)
