@@ -98,7 +98,7 @@ class Saver:
             yield (
                 origin,
                 [
-                    Source(one.name, path, one.quota_bytes, one.creation_index)
+                    Source(one.name, path, one.quota_bytes, one.creation_index, copy.sha256[path])
                     for one, path in copy.files
                 ],
             )

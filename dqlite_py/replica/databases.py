@@ -179,7 +179,8 @@ class DatabaseSet:
         def job() -> ReceivedParts | None:
             base = base_index.load(self._seams.disk, base_path)
             if base is not None and base.index == start:
-                return ReceivedParts(self._seams.file_disk, path)
+                sums = self.sums_file(self.generation, record).load(base)
+                return ReceivedParts(self._seams.file_disk, path, record.page_size, sums)
             self._remove_files([record])  # the log has moved on since
             return None
 
@@ -225,10 +226,13 @@ class DatabaseSet:
 
         def job() -> PageSums:
             nonlocal base
-            sums = PageSums(record.page_size, sums_file.load(base))
+            stored = sums_file.load(base)
+            sums = PageSums(record.page_size, None if stored is None else stored[:])
             base = replace(base, note=sums_file.note)
             if not path:
                 put_back(seams.file_disk, own_path, record.page_size, undo.images(base.index), sums)
+                if sums_file.is_durable and sums.sums == stored:
+                    sums.unsaved.clear()  # so a start on a full disk keeps the checksums
                 self._store_sums(record, base, sums, sums_file)
             return sums
 
@@ -245,7 +249,6 @@ class DatabaseSet:
             overflow=Overflow(seams.disk, f"{path}-overflow"),
             sums=sums,
             large_bytes=self._limits.undivided_frames_bytes_max,
-            reads_directly=machine.remembers and seams.open_main_file is None,
             **({} if machine.remembers else _SMALL_CACHES),
         )
         return HostedDatabase(

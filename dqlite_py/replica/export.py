@@ -8,11 +8,12 @@ that takes the copy slowly.
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final, TypeVar
 
+from dqlite_py.crc32 import crc32
 from dqlite_py.errors import (
     CopyRefused,
     CorruptFile,
@@ -67,12 +68,14 @@ class Spool:
         self._files = files
         self._spawn = spawn
         self._size_bytes = 0
+        self._checksums: dict[int, int] = {}  # of the pieces, by offset
         self._exists = self._closed = False
 
     # --- whoever reads the database, on its thread ------------------------------------------
     def restart(self) -> None:
         """(reader) Begin anew."""
         self._size_bytes = 0
+        self._checksums.clear()
 
     def append(self, data: bytes) -> None:
         """(reader) Add a piece. Raises CopyRefused when the disk has no room."""
@@ -93,11 +96,13 @@ class Spool:
             if error.errno in NO_ROOM:
                 raise CopyRefused from error
             raise DiskFailed(path=self._path, detail=str(error)) from error
+        self._checksums[self._size_bytes] = crc32(data)
         self._size_bytes += len(data)
 
     # --- whoever answers, on the event loop -------------------------------------------------
     async def read(self, offset: int, length: int) -> bytes:
-        """(loop) Return a piece that was appended."""
+        """(loop) Return a piece that was appended. Raises CorruptFile if it is damaged."""
+        expected = self._checksums[offset]
 
         def job() -> bytes:
             file = self._disk.open(self._path)
@@ -109,6 +114,8 @@ class Spool:
         data = await self._files.run(job)
         if len(data) != length:
             raise CorruptFile(path=self._path, detail=f"the answer ends before {offset + length}")
+        if crc32(data) != expected:
+            raise CorruptFile(path=self._path, detail=f"the rows at {offset} have a wrong checksum")
         return data
 
     def close(self) -> None:
@@ -149,14 +156,20 @@ class DatabaseCopy:
     last_frames: int = 0  # the newest entry whose pages are in it
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """Yield the bytes in order, ``CHUNK_BYTES`` at a time. Raises DiskFailed or CorruptFile."""
-        offset = 0
+        """Yield the bytes in order, ``CHUNK_BYTES`` at a time.
+
+        Raises DiskFailed, or CorruptFile in place of the last chunk if the copy was damaged.
+        """
+        offset, digest = 0, sha256()
         while offset < self.size_bytes:
             data = await self.read(offset)
             if not data:
                 raise CorruptFile(path=EXPORT_DIRECTORY, detail=f"the copy ends at {offset}")
-            yield data
             offset += len(data)
+            digest.update(data)
+            if offset >= self.size_bytes and digest.digest() != self.sha256:
+                raise CorruptFile(path=EXPORT_DIRECTORY, detail="the copy has a wrong SHA-256")
+            yield data
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +184,7 @@ class ClusterCopy:
     changes_from: int  # first entry of a large transaction that was under way; 0: there was none
     files: tuple[tuple[DatabaseRecord, str], ...]  # with their paths
     close: Callable[[], None]  # deletes the files, in the background
+    sha256: Mapping[str, bytes]  # of each file, by path
 
 
 class Exporter:
@@ -264,7 +278,7 @@ class Exporter:
         self._open += 1
         self._number += 1
         directory, worker = f"{self._directory}/{self._number}", self._files
-        files = []
+        files, digests = [], {}
         try:
             async with self._checkpointer.still():
                 if self._databases.primary is None:
@@ -278,14 +292,14 @@ class Exporter:
                 for hosted in present:
                     path = f"{directory}/{hosted.record.file_name}"
                     worker = hosted.checkpointer
-                    await worker.run(partial(self._write, hosted, path))
+                    _, digests[path] = await worker.run(partial(self._write, hosted, path))
                     files.append((hosted.record, path))
         except BaseException:
             self._spawn(self._close(directory, worker))
             raise
         close = partial(self._close, directory, self._files)
         first = min(begun, default=0)
-        return ClusterCopy(index, term, first, tuple(files), lambda: self._spawn(close()))
+        return ClusterCopy(index, term, first, tuple(files), lambda: self._spawn(close()), digests)
 
     def spool(self) -> Spool:
         """Return a place for an answer that may become long."""

@@ -569,9 +569,8 @@ class SnapshotSink:
     def _seal(self, incoming: Incoming) -> None:
         for file in incoming.head.files:
             base = BaseIndex(incoming.head.index, file.last_frames, file.note)
-            if not file.name.endswith(PARTS_SUFFIX):
-                sums_file = self._databases.sums_file(incoming.generation, file.record)
-                sums_file.store(base, incoming.sums[file.name].sums, ())
+            sums_file = self._databases.sums_file(incoming.generation, file.record)
+            sums_file.store(base, incoming.sums[file.name].finish(), ())
             path = self._databases.base_path(incoming.generation, file.record)
             base_index.store(self._disk, path, base)
         directory = self._databases.directory(incoming.generation)

@@ -340,7 +340,7 @@ def test_a_snapshot_between_the_parts_brings_those_before_it(tmp_path: Path, who
         await behind.crash()
         cluster.network.heal()
         received = {path: behind.disk.read(path) for path in parts_files(behind)}
-        assert len(received) == 2
+        assert len(received) == 4  # the parts, their base, and two files of checksums
         await behind.start()
         await cluster.wait_for(lambda: cluster.leader, "another leader")
         await settle_follower(cluster, behind)
