@@ -44,6 +44,7 @@ from dqlite_py.sql.limits import SqlLimits, Work
 from dqlite_py.sql.machine import TOO_MUCH, Asked, refusal
 from dqlite_py.sql.older_leaders import AS_CONNECTION, call_as_connection
 from dqlite_py.sql.pieces import Pieces
+from dqlite_py.sql.restore import Restores
 from dqlite_py.sql.short import ShortQueries
 from dqlite_py.sql.transactions import Conversation, Transactions
 from dqlite_py.sqlite import change_log
@@ -99,6 +100,14 @@ class SqlService:
         self.feeds = Feeds(replica, book)
         self._short = ShortQueries(replica, now_s, lambda: book.is_off)
         self._transactions = Transactions(replica, book, self._clients, self._limits)
+        self.restores = Restores(
+            replica,
+            book,
+            self._limits,
+            self._transactions.waiting,
+            new_id=new_id,
+            request_timeout_s=request_timeout_s,
+        )
         replica.register_call(EXECUTE, self._serve_execute)
         replica.register_call(EXECUTE + AS_CONNECTION, self._serve_execute)
         replica.register_call(INTERRUPT, self._serve_interrupt)

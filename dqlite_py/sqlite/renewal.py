@@ -177,7 +177,10 @@ def renew(session: Connection) -> list[Dropped]:
     left_bytes = RENEWED_BYTES_MAX
     for table, indexes in by_table.items():
         check = f"PRAGMA integrity_check({quoted(table)})"
-        found = [str(row[0]).rpartition(" index ")[2] for row in session.execute(check)]
+        try:
+            found = [str(row[0]).rpartition(" index ")[2] for row in session.execute(check)]
+        except (apsw.SQLError, apsw.TooBigError):
+            continue  # a restored table can need a collation or a function that the server lacks
         for index in list(indexes):
             if index.name not in found and len(found) < _PROBLEMS_MAX:
                 continue
