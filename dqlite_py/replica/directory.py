@@ -41,6 +41,7 @@ from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.pipeline import Pipeline
 from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.routing import Router
+from dqlite_py.replica.scratch import Scratch
 from dqlite_py.replica.write_turns import Transaction
 from dqlite_py.seams import Workers
 from dqlite_py.sqlite.database import Database
@@ -378,6 +379,15 @@ class Directory:
     def spool(self) -> Spool:
         """Return a place for an answer that may become long."""
         return self._exporter.spool()
+
+    def scratch(self) -> Scratch:
+        """Return temporary files and a worker thread for one long job; the caller closes them."""
+        disk, path = self._exporter.temporary_directory()
+        return Scratch(disk, path, self._workers.serial("scratch"), self._tasks.spawn)
+
+    async def available_bytes(self) -> int:
+        """See ``export.Exporter.available_bytes``."""
+        return await self._exporter.available_bytes()
 
     async def copy(self, name: str) -> DatabaseCopy:
         """Copy a database as it is at one applied index. See ``export.Exporter.copy``."""

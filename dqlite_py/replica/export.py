@@ -307,6 +307,17 @@ class Exporter:
         path = f"{self._directory}/{self._number}"
         return Spool(self._disk, path, self._files, self._spawn)
 
+    def temporary_directory(self) -> tuple[Disk, str]:
+        """Return the disk and an unused path on it, which the next start deletes."""
+        self._number += 1
+        return self._disk, f"{self._directory}/{self._number}"
+
+    async def available_bytes(self) -> int:
+        """Return the free space of the data directory, less what is reserved for the log."""
+        data_directory = self._directory.rpartition("/")[0]
+        free_bytes = await self._files.run(partial(self._disk.free_bytes, data_directory))
+        return max(0, free_bytes - RESERVED_BYTES)
+
     async def _close(self, path: str, worker: Worker) -> None:
         self._open -= 1
         await worker.run(partial(self._remove, path))
