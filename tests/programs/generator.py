@@ -30,8 +30,8 @@ SHAPES = (
 )
 TRIGGERS = (
     "AFTER INSERT ON {0} BEGIN INSERT INTO audit VALUES ('{0}', new.a); END",
-    "AFTER UPDATE ON {0} BEGIN DELETE FROM {1} WHERE a = 3;"
-    " INSERT INTO audit VALUES (1, changes()); END",
+    """AFTER UPDATE ON {0} BEGIN
+        DELETE FROM {1} WHERE a = 3; INSERT INTO audit VALUES (1, changes()); END""",
     "AFTER DELETE ON {0} BEGIN UPDATE audit SET n = n + 1; END",
     "BEFORE INSERT ON {0} WHEN new.a = 5 BEGIN SELECT RAISE(ABORT, 'five'); END",
     "BEFORE INSERT ON {0} WHEN new.a = 6 BEGIN SELECT RAISE(ROLLBACK, 'six'); END",
