@@ -371,9 +371,15 @@ class SqlService:
                 found.version = revision
                 return
 
-    async def backup(self, name: str, caller: Caller | None) -> DatabaseCopy:
-        """Return a copy of a database, as it is here after the call; the caller closes it."""
-        await self._freshness.newest()
+    async def backup(
+        self, name: str, caller: Caller | None, *, local: bool = False
+    ) -> DatabaseCopy:
+        """Return a copy of a database, as it is here after the call; the caller closes it.
+
+        A ``local`` copy needs no leader, and may lack the latest writes.
+        """
+        if not local:
+            await self._freshness.newest()
         require_read(await self._book.known(), caller, name)
         return await self._replica.databases.copy(name)
 

@@ -101,6 +101,8 @@ class ShortQueries:
         known = self._texts.get((name, request.statement.sql))
         if known is None or not request.packs_rows or request.max_rows or request.more:
             return False
+        if request.connection.qualify_columns:  # only a reader's thread does that
+            return False
         self._look_at_size(known, name)
         return not known.proofs
 

@@ -58,6 +58,7 @@ STEP: Final = "sql.step"
 _INDEX_BYTES: Final = 8
 PACKED_BYTES_MAX: Final = 16 << 20  # of a result, as Python holds it several times as much
 RETURN_S: Final = 0.2  # by then who has lost the last leader has found the new one
+_BATCH_RESULT_BYTES: Final = 256 << 10
 _GIVE_UP_S: Final = 1.0
 _ROLLBACK: Final = pb.TransactRequest(rollback=pb.TransactRequest.Rollback())
 
@@ -254,52 +255,26 @@ class Transactions:
         held, work = found.held, found.work
         work.stopped = False  # it was about a statement that had ended
 
-        def job(session: Session) -> pb.Result:
+        batch: list[pb.Result] = []  # of the statements of a batch that have succeeded
+
+        def job(session: Session) -> pb.Result | None:
             try:
-                return step(session)
+                work.begin()
+                if not request.HasField("batch"):
+                    return _run_one(session, found, request)
+                _run_batch(session, found, request, batch)
             except DEFECTS as error:
                 raise defect(error) from error
-
-        def step(session: Session) -> pb.Result:
-            work.begin()
-            statements = Statements(
-                session,
-                is_late=lambda: held.over or work.is_over(),
-                result_bytes_max=PACKED_BYTES_MAX if found.packs_rows else RESULT_BYTES_MAX,
-                savepoints=True,
-                shows_rows=found.may_read,
-                state=found.news(request),
-                may_write=True,
-            )
-            if request.HasField("write_blob"):
-                blob = request.write_blob
-                found.wrote(frozenset((blob.table.lower(),)))
-                statements.write_blob(blob.table, blob.column, blob.rowid, blob.offset, blob.data)
-                return pb.Result(rows_affected=1)
-            if not request.HasField("execute"):
-                raise refusal(MISUSE, "a transaction begins once, and a request says what it wants")
-            try:
-                result = statements.run(request.execute.sql, values.parameters(request.execute))
-            except StatementError:
-                if statements.failed_halfway:  # the runs before the one that was refused
-                    found.wrote(statements.touched().writes)
-                found.is_tentative = found.is_tentative and not statements.compiles(
-                    request.execute.sql
-                )
-                raise
-            found.is_tentative = False
-            if result.writes:
-                found.wrote(result.tables)
-            return values.result(result, packs_rows=found.packs_rows)
+            return None
 
         try:
-            return pb.TransactResponse(result=await held.run(job), open=True)
+            return pb.TransactResponse(result=await held.run(job), results=batch, open=True)
         except StatementError as error:
             # After an internal error, the effects of the statement are unknown.
             if error.code == INTERNAL or found.is_tentative:
                 held.abandon()
             told = values.statement_error(work.why(error))
-            return pb.TransactResponse(error=told, open=not held.over)
+            return pb.TransactResponse(error=told, results=batch, open=not held.over)
         except TransactionEnded:
             return ended()
         except RequestTooLarge:
@@ -339,6 +314,53 @@ class Transactions:
         except RequestTooLarge:
             return ended(TOO_MUCH, TOO_LARGE)
         return pb.TransactResponse(version=outcome.response.version)
+
+
+def _run_one(session: Session, found: _Open, request: pb.TransactRequest) -> pb.Result:
+    """(writer) Run a statement or write a blob; raises StatementError."""
+    held, work = found.held, found.work
+    statements = Statements(
+        session,
+        is_late=lambda: held.over or work.is_over(),
+        result_bytes_max=PACKED_BYTES_MAX if found.packs_rows else RESULT_BYTES_MAX,
+        savepoints=True,
+        shows_rows=found.may_read,
+        state=found.news(request),
+        may_write=True,
+    )
+    if request.HasField("write_blob"):
+        blob = request.write_blob
+        found.wrote(frozenset((blob.table.lower(),)))
+        statements.write_blob(blob.table, blob.column, blob.rowid, blob.offset, blob.data)
+        return pb.Result(rows_affected=1)
+    if not request.HasField("execute"):
+        raise refusal(MISUSE, "a transaction begins once, and a request says what it wants")
+    try:
+        result = statements.run(request.execute.sql, values.parameters(request.execute))
+    except StatementError:
+        if statements.failed_halfway:  # the runs before the one that was refused
+            found.wrote(statements.touched().writes)
+        found.is_tentative = found.is_tentative and not statements.compiles(request.execute.sql)
+        raise
+    found.is_tentative = False
+    if result.writes:
+        found.wrote(result.tables)
+    return values.result(result, packs_rows=found.packs_rows)
+
+
+def _run_batch(
+    session: Session, found: _Open, request: pb.TransactRequest, results: list[pb.Result]
+) -> None:
+    """(writer) Append results until they are large; raises StatementError at the first failure."""
+    connection = request.connection if request.HasField("connection") else None
+    size_bytes = 0
+    for statement in request.batch.statements:
+        single = pb.TransactRequest(execute=statement, connection=connection)
+        results.append(_run_one(session, found, single))
+        connection = None
+        size_bytes += results[-1].ByteSize()
+        if size_bytes > _BATCH_RESULT_BYTES or found.held.over:
+            return
 
 
 def ended(

@@ -52,6 +52,7 @@ def state(connection: pb.Connection, version: int = 0) -> ConnectionState:
         last_insert_rowid=connection.last_insert_rowid,
         changes=connection.changes,
         total_changes=connection.total_changes,
+        qualify_columns=connection.qualify_columns,
         data_version=version - connection.own_versions,
     )
 

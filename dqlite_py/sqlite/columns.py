@@ -12,7 +12,9 @@ BLANK: Final = r"(?:[\s\ufeff]|--[^\n]*\n|/\*.*?\*/)*+"  # before a statement, c
 _PRAGMA: Final = re.compile(rf"{BLANK}pragma\b", re.IGNORECASE | re.DOTALL)
 
 
-def described(connection: apsw.Connection, sql: str, parameters: Any, flags: int) -> Any:
+def described(
+    connection: apsw.Connection, sql: str, parameters: Any, flags: int, *, qualified: bool = False
+) -> Any:
     """Return a statement's columns as the schema is now, as PEP 249 describes them.
 
     This compiles the statement without running it. It bypasses the statement cache, because a
@@ -23,7 +25,7 @@ def described(connection: apsw.Connection, sql: str, parameters: Any, flags: int
     def describe(cursor: apsw.Cursor, _sql: str, _bindings: Any) -> bool:
         if not cursor.has_vdbe:
             return True  # a comment or an empty statement
-        found.append(cursor.description)
+        found.append(description_of(cursor, qualified=qualified))
         return False
 
     cursor = connection.cursor()
@@ -31,6 +33,16 @@ def described(connection: apsw.Connection, sql: str, parameters: Any, flags: int
     with suppress(apsw.ExecTraceAbort):
         cursor.execute(sql, parameters or None, prepare_flags=flags, can_cache=False)
     return found[0]
+
+
+def description_of(cursor: apsw.Cursor, *, qualified: bool) -> Any:
+    """Return a cursor's columns. If ``qualified``, those of a table are named table.column."""
+    if not qualified:
+        return cursor.description
+    return [
+        (f"{table}.{name}" if table else name, declared)
+        for name, declared, _database, table, _origin in cursor.description_full
+    ]
 
 
 def named(description: Any) -> list[tuple[str, str]]:

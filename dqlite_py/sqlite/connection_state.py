@@ -25,6 +25,7 @@ class ConnectionState(NamedTuple):
     total_changes: int = 0
     data_version: int = 0
     is_older: bool = False  # the client knows no such state, and that foreign keys always hold
+    qualify_columns: bool = False  # result columns that come from a table are named table.column
 
 
 SWITCHES = ConnectionState._fields[1:4]  # pragmas that are off unless a connection asks for them
@@ -107,6 +108,7 @@ class StateInForce:
         # Tables of foreign keys that nobody asked for lose no rows with another table: programs
         # that copy a table to alter it would not expect it.
         self.drops_alone = False
+        self.qualify_columns = False
         self._data_version = _DataVersion()
         module: Any = self._data_version  # apsw's types want methods that are never called here
         connection.create_module(
@@ -119,6 +121,7 @@ class StateInForce:
         """Make ``state`` hold from now on."""
         keys = state.foreign_keys
         self.drops_alone = keys is None
+        self.qualify_columns = state.qualify_columns
         if keys is None:
             keys = self._keys_hold or state.is_older
         wanted = (keys, *state[1:4])

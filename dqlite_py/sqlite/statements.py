@@ -14,7 +14,7 @@ import apsw
 
 from dqlite_py.errors import RequestRefused
 from dqlite_py.records import dataclass
-from dqlite_py.sqlite.columns import BLANK, described, named, see_schema_for
+from dqlite_py.sqlite.columns import BLANK, described, description_of, named, see_schema_for
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.guard import (
     NO_SAVEPOINTS,
@@ -201,7 +201,7 @@ class Statements:
             for parameters in runs or [()]:
                 found = cursor.execute(sql, parameters or None, prepare_flags=USERS)
                 if result.columns and guard.questions != self._questions:
-                    result.columns = named(described(connection, sql, parameters, USERS))
+                    result.columns = self._columns_now(sql, parameters)
                     self._questions = guard.questions
                 if take is None:
                     for row in found:
@@ -237,6 +237,10 @@ class Statements:
         result.last_insert_rowid = connection.last_insert_rowid()
         self._number += 1
         return result
+
+    def _columns_now(self, sql: str, parameters: Parameters) -> list[tuple[str, str]]:
+        qualified = self._guard.state.qualify_columns
+        return named(described(self._connection, sql, parameters, USERS, qualified=qualified))
 
     def _count(self, result: Result) -> None:
         result.changes = self._connection.changes()
@@ -360,7 +364,8 @@ class Statements:
             if not _COUNTED.match(sql):  # others may change it, and nobody else does meanwhile
                 self._knows_schema = False
             if cursor.description:
-                result.columns = named(cursor.description)
+                qualified = self._guard.state.qualify_columns
+                result.columns = named(description_of(cursor, qualified=qualified))
             return True
 
         return begins
