@@ -80,6 +80,19 @@ class _SqlCalls:
         finally:
             copy.close()
 
+    async def restore(
+        self, requests: AsyncIterator[pb.RestoreRequest], send: Send, call: Call
+    ) -> None:
+        """Respond to each request in order, until the restore has ended or the client has gone."""
+        upload = self._service.restores.upload()
+        try:
+            async for request in requests:
+                await send(await self._as_caller(call, partial(upload.step, request)))
+                if not upload.open:
+                    return
+        finally:
+            await upload.abort()
+
     async def create(
         self, request: pb.CreateDatabaseRequest, _call: Call
     ) -> pb.CreateDatabaseResponse:
@@ -117,6 +130,7 @@ def routes(service: SqlService, as_caller: AsCaller) -> list[Route]:
         route(_SQL + "Read", calls.read, Access.JUDGED, at_once=service.read_encoded),
         route(_SQL + "Transact", calls.transact, Access.ANYBODY),
         route(_SQL + "Backup", calls.backup, Access.ANYBODY),
+        route(_SQL + "Restore", calls.restore, Access.ANYBODY),
         route(_SQL + "Changes", FeedCall(service.feeds, as_caller).changes, Access.ANYBODY),
         route(_SQL + "CreateDatabase", calls.create, Access.ROOT_UNJUDGED),
         route(_SQL + "SetQuota", calls.set_quota, Access.ROOT_UNJUDGED),

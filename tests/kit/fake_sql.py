@@ -87,6 +87,7 @@ class FakeSql:
             "DropDatabase": (unary, self._drop),
             "ListDatabases": (unary, self._list),
             "Backup": (streamed, self._backup),
+            "Restore": (grpc.stream_stream_rpc_method_handler, self._restore),
         }
         return {
             name: kind(
@@ -299,6 +300,21 @@ class FakeSql:
         for start in range(0, len(content), BACKUP_PIECE_BYTES):
             yield sql_pb2.BackupResponse(data=content[start : start + BACKUP_PIECE_BYTES])
         yield sql_pb2.BackupResponse(sha256=hashlib.sha256(content).digest())
+
+    def _restore(
+        self, requests: Iterator[sql_pb2.RestoreRequest], context: grpc.ServicerContext
+    ) -> Iterator[sql_pb2.RestoreResponse]:
+        begin, content = next(requests).begin, b""
+        database = self._database(begin.database, context)
+        yield sql_pb2.RestoreResponse()
+        for request in requests:
+            if request.HasField("commit"):
+                response = database.restore(content, begin.idempotency_key)
+                self._fail("Restore", context, done=True)
+                yield response
+                return
+            content += request.data
+            yield sql_pb2.RestoreResponse(received_bytes=len(content))
 
 
 def _answer(

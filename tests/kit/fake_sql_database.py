@@ -7,7 +7,7 @@ is everything that a cluster adds: the log, other members, and speculation.
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -17,7 +17,9 @@ import apsw
 from dqlite_py.pb import sql_pb2
 from dqlite_py.sql import keys, values
 from dqlite_py.sql.machine import RESULT_BYTES_MAX, Asked, SqlMachine
+from dqlite_py.sqlite.restore import UPLOAD, Image
 from dqlite_py.sqlite.statements import Row, StatementError, Statements
+from tests.kit.scratch import scratch_files
 
 PIECE_ROWS = 50
 
@@ -136,6 +138,25 @@ class FakeDatabase:
             backup.step()
         session.close()
         return copy.serialize("main")
+
+    def restore(self, content: bytes, key: str) -> sql_pb2.RestoreResponse:
+        """Replace the database with a file, unless that was done under this key."""
+        files = scratch_files()
+        files.create(UPLOAD).pwrite(content, 0)
+        image = Image(files, is_over=bool)
+        with self.writer:
+            try:
+                if not self.is_known(key):
+                    image.prepare(self._session.pragma("page_size"))
+                    image.take_over_state(self._session, self.entry)
+                    with closing(apsw.Connection(":memory:")) as source:
+                        source.deserialize("main", b"".join(image.pages(1 << 20)))
+                        with self._session.backup("main", source, "main") as backup:
+                            backup.step()
+                    self.remember(key)
+            except StatementError as error:
+                return sql_pb2.RestoreResponse(error=values.statement_error(error))
+        return sql_pb2.RestoreResponse(version=self.version)
 
     def close(self) -> None:
         with self.writer:  # the call of a client that has gone may still roll back

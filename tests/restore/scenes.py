@@ -1,0 +1,84 @@
+"""Restores on simulated clusters."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from dqlite_py.pb import sql_pb2 as pb
+from tests.kit.sim_cluster import SMALL_LIMITS
+from tests.kit.sim_scenes import leader_of, play
+from tests.kit.sql_cluster import NAME, SqlCluster
+
+Request = pb.RestoreRequest
+CHUNK_BYTES = 32 << 10
+# Most restores are sent in parts and spill to the disk.
+LIMITS = replace(
+    SMALL_LIMITS,
+    undivided_frames_bytes_max=32 << 10,
+    part_frames_bytes_max=16 << 10,
+    entry_frames_bytes_max=1 << 20,
+    transaction_frames_bytes_max=2 << 20,
+)
+
+
+def play_restore(folder: Path, scene: Any, **options: Any) -> None:
+    """Run a scene on a cluster that has an empty database."""
+
+    async def with_database(cluster: SqlCluster) -> None:
+        await leader_of(cluster).replica.databases.create(NAME)
+        await scene(cluster)
+
+    play(folder, with_database, kind=SqlCluster, **{"limits": LIMITS, **options})
+
+
+def requests_for(content: bytes, **begin: Any) -> list[pb.RestoreRequest]:
+    """Return the requests of one restore."""
+    offsets = range(0, len(content), CHUNK_BYTES)
+    return [
+        Request(begin=Request.Begin(**{"database": NAME, "size_bytes": len(content), **begin})),
+        *(Request(data=content[offset : offset + CHUNK_BYTES]) for offset in offsets),
+        Request(commit=Request.Commit(sha256=hashlib.sha256(content).digest())),
+    ]
+
+
+async def send(member: Any, requests: list[pb.RestoreRequest]) -> pb.RestoreResponse:
+    """Send requests as the route does; return the last response."""
+    upload = member.sql.restores.upload()
+    try:
+        for request in requests:
+            response = await upload.step(request, None)
+            if not upload.open:
+                break
+    finally:
+        await upload.abort()
+    return response
+
+
+async def restore(member: Any, content: bytes, **begin: Any) -> pb.RestoreResponse:
+    """Restore a file through ``member``."""
+    return await send(member, requests_for(content, **begin))
+
+
+async def restored(member: Any, content: bytes, **begin: Any) -> int:
+    """Restore a file that must be accepted; return the version."""
+    response = await restore(member, content, **begin)
+    assert not response.HasField("error"), response.error.message
+    return response.version
+
+
+async def saved(member: Any, path: Path) -> Path:
+    """Write the member's own copy of the database to ``path``."""
+    copy = await member.sql.backup(NAME, None)
+    try:
+        path.write_bytes(b"".join([chunk async for chunk in copy.chunks()]))  # noqa: ASYNC240
+    finally:
+        copy.close()
+    return path
+
+
+def temporary_files(cluster: SqlCluster) -> list[str]:
+    """Return the temporary files on all disks."""
+    return [path for member in cluster.members for path in member.disk.files() if "export" in path]
