@@ -52,7 +52,7 @@ class Comparison:
         """Run about ``length`` steps, then check the members, the feed, a dump and a restore."""
         with self._stack:
             admin = self._connect("")
-            admin.execute("PRAGMA change_log = ON")
+            self._switch_the_feed_on(admin)
             feed = self._stack.enter_context(closing(admin.changes()))
             self._clients = [
                 Client(self._stack, self._url(""), self._path, self._random) for _ in range(2)
@@ -65,6 +65,13 @@ class Comparison:
                 error.add_note("\n".join([f"seed {self._seed}, last steps:", *self._history[-80:]]))
                 raise
         self._path.unlink()
+
+    def _switch_the_feed_on(self, admin):
+        """First roll back a migration, so that the pragma reuses one of its schema versions."""
+        created = [f"CREATE TABLE undone{n}(a)" for n in range(self._random.choice((1, 2, 2, 3)))]
+        for sql in ("PRAGMA user_version = 0", "BEGIN", *created, "ROLLBACK"):
+            admin.execute(sql)
+        admin.execute("PRAGMA change_log = ON")
 
     def _url(self, suffix, endpoints=None):
         endpoints = endpoints or self._random.sample(self._cluster.endpoints, 3)

@@ -255,6 +255,18 @@ def test_a_cache_is_invalidated(tmp_path, name, event):
     play(tmp_path, scene, kind=SqlCluster)
 
 
+def test_the_feed_starts_although_its_pragma_reuses_a_rolled_back_schema_version(tmp_path):
+    async def scene(cluster):
+        member = await prepared(cluster)
+        await must(member, "PRAGMA change_log = OFF")
+        talk = await in_a_transaction(member, "CREATE TABLE a(x)", "CREATE TABLE b(x)", ALL)
+        await talk.give_up()
+        await must(member, "PRAGMA change_log = ON")
+        assert await columns_in_the_feed(member) == [["rowid", "name", "mail"]]
+
+    play(tmp_path, scene, kind=SqlCluster)
+
+
 @pytest.mark.parametrize("event", EVENTS)
 def test_data_version_and_conflict_detection_notice_a_change(tmp_path, event):
     async def scene(cluster):
