@@ -8,7 +8,17 @@ from functools import partial
 from typing import Any, Final
 
 from dqlite_py.api.feed import FeedCall
-from dqlite_py.api.routes import STALLED_S, Access, AsCaller, Call, Route, Send, route, table
+from dqlite_py.api.routes import (
+    STALLED_S,
+    Access,
+    AsCaller,
+    Call,
+    Route,
+    Send,
+    always,
+    route,
+    table,
+)
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import NotRead
 from dqlite_py.pb import sql_pb2 as pb
@@ -131,7 +141,12 @@ def routes(service: SqlService, as_caller: AsCaller) -> list[Route]:
         route(_SQL + "Transact", calls.transact, Access.ANYBODY),
         route(_SQL + "Backup", calls.backup, Access.ANYBODY),
         route(_SQL + "Restore", calls.restore, Access.ANYBODY),
-        route(_SQL + "Changes", FeedCall(service.feeds, as_caller).changes, Access.ANYBODY),
+        route(
+            _SQL + "Changes",
+            FeedCall(service.feeds, as_caller).changes,
+            Access.ANYBODY,
+            learner_serves=always,
+        ),
         route(_SQL + "CreateDatabase", calls.create, Access.ROOT_UNJUDGED),
         route(_SQL + "SetQuota", calls.set_quota, Access.ROOT_UNJUDGED),
         route(_SQL + "DropDatabase", calls.drop, Access.ROOT_UNJUDGED),
