@@ -18,7 +18,12 @@ from dqlite_py.sqlite.renewal import quoted
 Connection: TypeAlias = Any  # of apsw, whose rows have any type
 
 _VIRTUAL_COLUMN: Final = 2  # in the column `hidden` of PRAGMA table_xinfo: it is not stored
-_SCHEMA: Final = "SELECT rowid, type, name, tbl_name, rootpage, sql FROM sqlite_schema"
+# No valid record lacks its first field, so the default of that field marks an empty record.
+_NO_FIELDS: Final = -7_046_029_254_386_353_131
+# SQLite converts the values of these rows in the same way when it loads a schema.
+_SCHEMA: Final = """SELECT rowid, ifnull(CAST(type AS TEXT), ''), ifnull(CAST(name AS TEXT), ''),
+    ifnull(CAST(tbl_name AS TEXT), ''), CAST(rootpage AS INTEGER), CAST(sql AS TEXT)
+    FROM sqlite_schema"""
 _INSERT: Final = """INSERT INTO sqlite_schema(rowid, type, name, tbl_name, rootpage, sql)
     VALUES (?, ?, ?, ?, ?, ?)"""
 
@@ -59,6 +64,7 @@ class BTree(NamedTuple):
         placeholder has the original defaults.
         """
         columns = [f"{name} {field}" for name, field in zip(self.columns, self.fields, strict=True)]
+        columns[0] = f"{self.columns[0]} DEFAULT {_NO_FIELDS}"
         return self._create(columns, self.columns[:1] if self.key else [])
 
     def placeholder_for_writing(self) -> str:
@@ -144,6 +150,21 @@ def write_schema(connection: Connection, rows: Iterable[SchemaRow]) -> None:
     connection.execute("PRAGMA writable_schema=ON; BEGIN; DELETE FROM sqlite_schema")
     connection.executemany(_INSERT, rows)
     connection.execute("COMMIT; PRAGMA writable_schema=RESET")
+
+
+def has_bad_record(connection: Connection, tree: BTree, table: BTree) -> bool:
+    """Return whether a record is empty, or is an index entry for a row that ``table`` lacks.
+
+    The placeholders must be in force. Raises apsw.CorruptError for a record that cannot be decoded.
+    """
+    first, last = f"entry.{tree.columns[0]}", f"entry.{tree.columns[-1]}"
+    # typeof() decodes the record up to a field without loading a large value.
+    is_bad = f"typeof({last}) = '' OR (typeof({first}) = 'integer' AND +{first} = {_NO_FIELDS})"
+    if tree.ends_with_rowid:
+        row = f"SELECT 1 FROM {table.placeholder} WHERE rowid = {last}"  # noqa: S608
+        is_bad += f" OR typeof({last}) <> 'integer' OR NOT EXISTS ({row})"
+    query = f"SELECT 1 FROM {tree.placeholder} AS entry WHERE {is_bad} LIMIT 1"  # noqa: S608
+    return bool(connection.execute(query).fetchall())
 
 
 def copy_records(source: Connection, target: Connection, tree: BTree) -> None:

@@ -122,13 +122,13 @@ class Image:
                 _check_btrees(source, trees, findings.unchecked)
                 btrees.write_schema(source, btrees.placeholder_rows(trees))
                 if source.pragma("encoding") == "UTF-8":
-                    self._copy_cells(source, page_size, header)
+                    self._copy_cells(source, page_size)
                     stale_indexes = findings.stale_indexes
                 else:
                     self._transcode(source, page_size, trees)
                     stale_indexes = [tree.row.name for tree in trees if tree.row.kind == "index"]
             self._files.remove(UPLOAD)
-            self._copy_header_fields(header, _USER_VERSION, _APPLICATION_ID)
+            self._copy_header_fields(header)
             with self._connect(PREPARED) as target:
                 btrees.write_schema(target, btrees.original_rows(target, rows, trees))
                 _rebuild_indexes(target, stale_indexes)
@@ -157,12 +157,10 @@ class Image:
                 file.pwrite(_ROLLBACK_JOURNAL, _JOURNAL_FORMAT.start)
         return header
 
-    def _copy_cells(self, source: Connection, page_size: int, header: bytes) -> None:
+    def _copy_cells(self, source: Connection, page_size: int) -> None:
         """Copy all b-trees without decoding a record."""
         source.execute(f"PRAGMA page_size={page_size}; PRAGMA auto_vacuum=INCREMENTAL")
         source.execute(f"VACUUM INTO 'file:{PREPARED}?reserve=0'")
-        if any(header[_SCHEMA_FORMAT]):  # before format 4, a DESC index is in ascending order
-            self._copy_header_fields(header, _SCHEMA_FORMAT)
 
     def _transcode(self, source: Connection, page_size: int, trees: Sequence[BTree]) -> None:
         """Copy all tables from UTF-16 to UTF-8. Indexes are left empty: their order changes."""
@@ -174,10 +172,12 @@ class Image:
                     btrees.copy_records(source, target, tree)
             target.execute("COMMIT")
 
-    def _copy_header_fields(self, header: bytes, *fields: slice) -> None:
+    def _copy_header_fields(self, header: bytes) -> None:
+        """Preserve the application's fields, and the schema format: before 4 it ignores DESC."""
         with closing(self._files.open(PREPARED)) as file:
-            for where in fields:
-                file.pwrite(header[where], where.start)
+            for where in (_USER_VERSION, _APPLICATION_ID, _SCHEMA_FORMAT):
+                if any(header[where]):
+                    file.pwrite(header[where], where.start)
 
     # --- while the restore has the writer -------------------------------------------------------
     def take_over_state(self, session: Connection, newest: int) -> int:
@@ -277,8 +277,8 @@ def _check_tables(source: Connection, trees: Sequence[BTree]) -> _Findings:
 def _check_btrees(source: Connection, trees: Sequence[BTree], unchecked: set[str]) -> None:
     """Check the structure of the whole file through the placeholders. Raises StatementError.
 
-    For the ``unchecked`` tables, also rule out what would make a query fail with SQLITE_CORRUPT: a
-    record that cannot be decoded, or an index entry for a row that does not exist.
+    Also rule out records on which a query would fail with SQLITE_CORRUPT. SQLite's own check misses
+    empty records, and has not seen the indexes of the ``unchecked`` tables.
     """
     # Structural problems are reported first. Any other is about the key of a placeholder.
     ((problem,),) = source.execute("PRAGMA quick_check(1)").fetchall()
@@ -286,17 +286,12 @@ def _check_btrees(source: Connection, trees: Sequence[BTree], unchecked: set[str
         raise _damaged(problem)
     tables = {tree.row.name.lower(): tree for tree in trees if tree.row.kind == "table"}
     for tree in trees:
-        if tree.row.table.lower() not in unchecked:
-            continue
-        last = f"entry.{tree.columns[-1]}"
-        is_bad = f"typeof({last}) = ''"  # never true, but SQLite decodes the record
-        if tree.ends_with_rowid:
-            rows = tables[tree.row.table.lower()].placeholder
-            exists = f"EXISTS (SELECT 1 FROM {rows} WHERE rowid = {last})"  # noqa: S608
-            is_bad = f"typeof({last}) <> 'integer' OR NOT {exists}"
-        query = f"SELECT 1 FROM {tree.placeholder} AS entry WHERE {is_bad} LIMIT 1"  # noqa: S608
-        if source.execute(query).fetchall():
-            raise _damaged(f"index {tree.row.name} refers to a row that does not exist")
+        table = tables.get(tree.row.table.lower())
+        if table is None:
+            raise _damaged(f"{tree.row.name} belongs to a table that does not exist")
+        must_scan = tree is table or table.row.name.lower() in unchecked
+        if must_scan and btrees.has_bad_record(source, tree, table):
+            raise _damaged(f"{tree.row.kind} {tree.row.name} has an invalid record")
 
 
 @contextmanager
