@@ -75,7 +75,8 @@ class _SqlCalls:
 
     async def backup(self, request: pb.BackupRequest, send: Send, call: Call) -> None:
         """Send the file in pieces, its SHA-256 with the last. Raises NotRead after a minute."""
-        copy = await self._as_caller(call, partial(self._service.backup, request.database))
+        backup = partial(self._service.backup, request.database, local=request.local)
+        copy = await self._as_caller(call, backup)
         try:
             left_bytes = copy.size_bytes
             async for chunk in copy.chunks():
