@@ -102,7 +102,6 @@ class Database:
         large_bytes: int = UNLIMITED_BYTES,
         writer_cache_kib: int = 4096,
         reader_cache_kib: int = 1024,
-        reads_directly: bool = False,
     ) -> None:
         """Lock the file and describe an empty WAL. ``page_size`` is in bytes.
 
@@ -111,14 +110,14 @@ class Database:
         A commit that changes more than ``large_bytes`` of pages comes as a LargeCommit, and what
         it has beyond them goes into ``overflow``, where there is one.
 
-        Pages read from the file are held against ``sums``, or all before a `Scan` that
-        ``reads_directly``: DamagedPage is raised for one that is not what was written there.
+        Pages read from the file are held against ``sums``: DamagedPage is raised for one that is
+        not what was written there.
 
         Raises CorruptFile if the file is no database of that page size in WAL format or another
         program left files beside it, DiskFailed if it can not be opened or is in use elsewhere.
         """
         self.path, self.page_size = path, page_size
-        self._clock, self._reads_directly = clock, reads_directly
+        self._clock = clock
         self._writer_cache_kib, self._reader_cache_kib = writer_cache_kib, reader_cache_kib
         self._wal = VirtualWal(page_size, overflow)
         self._large_frames = large_bytes // page_size
@@ -134,6 +133,7 @@ class Database:
         self._opened: OpenConnections | None = None
         self._replaying = True
         self._dormant = self._closed = False
+        self._keys_hold = False  # read from the first page whenever the connections are opened
         self._reader_count = 0
         self._held: Position | None = None  # where a transaction over several calls began
         self._holds = Holds()
@@ -162,7 +162,6 @@ class Database:
             self._locker.close()
             self._vfs.unregister()
             raise CorruptFile(path=self.path, detail=f"page size {found}, not {self.page_size}")
-        self._keys_hold = keys_hold(header)
         self._index = WalIndex(self._locker, self.page_size)
         self._vfs.refuse_foreign_files(self.path)  # also: the index is not in a -shm file
         # The file may be longer than the database, see ``copy_image``, and on this member alone: an
@@ -234,23 +233,30 @@ class Database:
 
     def _open_connections(self) -> None:
         """Open all of them; if one can not be opened, none stays open."""
-        opening = Opening(
-            self.path,
-            self._vfs,
-            self._wal,
-            self._index,
-            self.sums,
-            self._clock,
-            writer_cache_kib=self._writer_cache_kib,
-            reader_cache_kib=self._reader_cache_kib,
-            foreign_keys=self._keys_hold,
-            reads_directly=self._reads_directly,
-        )
         try:
             self._require_pages()
+            self._keys_hold = keys_hold(self._first_page())
+            opening = Opening(
+                self.path,
+                self._vfs,
+                self._wal,
+                self._index,
+                self._clock,
+                writer_cache_kib=self._writer_cache_kib,
+                reader_cache_kib=self._reader_cache_kib,
+                foreign_keys=self._keys_hold,
+            )
             self._opened = opening.open(self._reader_count, self._kept_frames)
         except apsw.Error as error:
             raise translate_at_open(error, self.path) from error
+
+    def _first_page(self) -> bytes:
+        """Return the current first page, verified. Raises apsw.Error.
+
+        The header in the file has no valid checksum while the WAL has a newer page.
+        """
+        frame = self._wal.newest(self._index.max_frame).get(1)
+        return self._file.xRead(self.page_size, 0) if frame is None else self._wal.image(frame)
 
     def _require_pages(self) -> None:
         """Raise CorruptFile if a page of the database is neither in the file nor in the WAL.

@@ -13,7 +13,6 @@ from dqlite_py.seams import Clock
 from dqlite_py.sqlite.batch import BatchRunner
 from dqlite_py.sqlite.connections import open_configured
 from dqlite_py.sqlite.readers import ReaderPool
-from dqlite_py.vfs.sums import PageSums
 from dqlite_py.vfs.wal import NodeVFS, VirtualWal, WalIndex
 
 
@@ -24,12 +23,10 @@ class Opening(NamedTuple):
     vfs: NodeVFS
     wal: VirtualWal
     wal_index: WalIndex
-    sums: PageSums
     clock: Clock | None
     writer_cache_kib: int
     reader_cache_kib: int
     foreign_keys: bool
-    reads_directly: bool = False
 
     def open(self, readers: int, kept_frames: int) -> OpenConnections:
         """Open all of them; if one can not be opened, none stays open. Raises apsw.Error."""
