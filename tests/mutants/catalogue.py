@@ -12,6 +12,7 @@ from tests.mutants import (
     node,
     raft,
     services,
+    sql_caches,
     stale_state,
     storage,
 )
@@ -25,6 +26,7 @@ CATALOGUE: Final[tuple[Mutant, ...]] = (
     *held_back.MUTANTS,
     *stale_state.MUTANTS,
     *services.MUTANTS,
+    *sql_caches.MUTANTS,
     *authentication.MUTANTS,
     *concurrency.MUTANTS,
 )

@@ -107,6 +107,7 @@ class Generator:
             self._query: 8,
             self._control: 5,
             self._search: 2,
+            self._migration: 1,
             self._undone_migration: 1,
         }
         (kind,) = self._random.choices(list(kinds), list(kinds.values()))
@@ -238,6 +239,17 @@ class Generator:
                 Step(self._pick(("DROP TABLE search", "SELECT count(*) FROM search"))),
             )
         )
+
+    def _migration(self):
+        """Change the columns of one table several times, with the same query in between."""
+        table = self._table()
+        if not self._model.in_transaction and self._random.random() < 0.5:
+            yield Step("BEGIN")
+        for _ in range(3):
+            column = self._pick(COLUMNS[2:])
+            exists = column in self._columns(table)
+            yield Step(f"ALTER TABLE {table} {'DROP' if exists else 'ADD'} {column}")
+            yield Step(f"SELECT * FROM {table}")
 
     def _undone_migration(self):
         """Change the schema, undo that, and change it otherwise, so that its version recurs."""

@@ -59,6 +59,7 @@ def attempt(
 
 
 REFUSED = {
+    "PRAGMA cache_size = 1; DELETE FROM t": "set by the server",  # the DELETE must not vanish
     "ATTACH 'x' AS x": "open a connection to each, or copy them by backup()",
     "DETACH main": "a statement sees one database",
     "BEGIN": "is not a statement here",
