@@ -42,6 +42,8 @@ TLS_RECORDS = {b"\x15", b"\x16"}  # an alert, a handshake
 class Call:
     """One call, which has its connection to itself until it ends."""
 
+    _is_over = True  # for __del__, if a signal handler raises before __init__ has run
+
     def __init__(self, wire: CallWire, line: Line, exchange: Exchange, method: Method) -> None:
         self._wire = wire
         self.line = line

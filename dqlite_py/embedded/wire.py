@@ -60,12 +60,13 @@ class InsideStream:
     every later answer would be taken for the one before it.
     """
 
+    handling: Future[None] | None = None
+
     def __init__(self, wait: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]) -> None:
         self._wait = wait
         self._requests: asyncio.Queue[Message] = asyncio.Queue(BEHIND)
         self._responses: asyncio.Queue[Any] = asyncio.Queue(AHEAD)
         self._over = self._given_up = False
-        self.handling: Future[None] | None = None
 
     async def send(self, message: Message) -> None:
         """Hand over one more request."""
