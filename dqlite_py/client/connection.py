@@ -6,16 +6,16 @@ import sqlite3
 import tempfile
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from os import PathLike, fspath
+from os import PathLike
 from sqlite3 import PARSE_COLNAMES
 from threading import RLock
 from types import TracebackType
 from typing import Any, Final, Literal, Never, Self, TypeVar
-from urllib.parse import quote
 
 from dqlite_py.client import databases, exceptions, forks
 from dqlite_py.client.blob import AsyncBlob, Blob
 from dqlite_py.client.feed import AsyncFeed, Feed
+from dqlite_py.client.restore import consistent_copy
 from dqlite_py.client.rows import NO_ROWS, Description, Row, Rows
 from dqlite_py.client.session import Session, Values
 from dqlite_py.client.values import shape, without_type
@@ -217,37 +217,16 @@ class Connection:
         source: sqlite3.Connection | str | PathLike[str],
         told: Callable[[int], Any] = lambda _: None,
     ) -> None:
-        """Replace all that is in the database by what is in one of sqlite3, wholly or not at all.
+        """Replace the whole database with a SQLite database, in one transaction.
 
-        ``source`` is a connection to it, or the file's path.
-        What is too large for one transaction goes into an empty database in parts, which others
-        see; they go again if one fails. ``told`` is given how many bytes are in, now and then.
+        ``source`` is a connection of sqlite3 or the path of a file. Rowids, virtual tables and
+        statistics are preserved. ``told`` is called now and then with the number of bytes uploaded.
+        Raises OutcomeUnknown if the restore may have taken effect; any other error changes nothing.
         """
         if self.in_transaction:
             raise exceptions.ProgrammingError("a transaction is open: commit or roll back before")
-        try:
-            self._restore(source, told)
-        except exceptions.Error:
-            raise
-        except sqlite3.Error as error:  # of the source
-            which = source if isinstance(source, str | PathLike) else "the source"
-            raise exceptions.DatabaseError(f"{which}: it can not be read: {error}") from error
-
-    def _restore(
-        self, source: sqlite3.Connection | str | PathLike[str], told: Callable[[int], Any]
-    ) -> None:
-        if isinstance(source, str | PathLike):
-            uri = f"file:{quote(fspath(source))}?mode=ro"
-            with closing(sqlite3.connect(uri, uri=True)) as opened:
-                self._restore(opened, told)
-            return
-        if source.in_transaction:  # its backup() would wait for the end of that
-            raise exceptions.ProgrammingError("the source has a transaction open: commit it before")
-        with tempfile.NamedTemporaryFile(suffix=".sqlite") as file:
-            with closing(sqlite3.connect(file.name)) as copy:
-                source.backup(copy)
-                copy.execute("PRAGMA journal_mode=DELETE")  # all of it is in the file then
-            self.run(databases.restore(self.session, file.name, told))
+        with consistent_copy(source) as path:
+            self.run(self.session.restore(path, told))
 
     @contextmanager
     def _copied(self) -> Iterator[str]:

@@ -34,6 +34,7 @@ from dqlite_py.client.exceptions import (
 )
 from dqlite_py.client.pragmas import ERROR, TOO_LARGE, Kept, asks_connection, changed_last
 from dqlite_py.client.repeated import Repeated
+from dqlite_py.client.restore import upload
 from dqlite_py.client.rows import CHANGES, Rows, of_result
 from dqlite_py.client.servers import Effect, Servers
 from dqlite_py.client.settings import Consistency, Settings
@@ -112,7 +113,7 @@ class Session:
         self._reads = Reads()  # which the transaction to come rests on
         self._rests_on = Reads()  # and the open one
         self._key = ""  # of the newest request or transaction that writes
-        self._abandoned_key = ""  # of an interrupted Execute request that may still be in flight
+        self._abandoned_key = ""  # of an interrupted write that may still be in flight
         self._streamed: set[int] = set()  # hashes of queries with answers too long for one message
         self._repeated: dict[str, Repeated] = {}  # queries with short answers
         self._newest_version = 0  # that this client knows of, and when it was told
@@ -281,6 +282,20 @@ class Session:
 
         alone = self._transaction is None and self.autocommit
         await self._guarded(self._in_own_transaction(write) if alone else write())
+
+    async def restore(self, path: str, progress: Callable[[int], Any]) -> None:
+        """Replace the database with a file that does not change; see ``restore.upload``."""
+        self._check_usable()
+        self.kept.check_writes()
+        await self._fence_abandoned_write()
+        key = await self._new_key()
+        self._reads = Reads()
+        try:
+            self._know(await upload(self.servers, self.settings.database, path, key, progress))
+        except BaseException as error:
+            if isinstance(error, OutcomeUnknown) or not isinstance(error, Error):
+                self._abandoned_key = key  # a late restore must not undo the next write
+            raise
 
     async def _in_own_transaction(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Run an operation in a transaction that ends with it, whatever the outcome."""
