@@ -16,6 +16,7 @@ changes pending, because journaling file systems never drop them and then accept
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable
 from random import Random
 
@@ -24,6 +25,22 @@ SECTOR_BYTES = 512
 
 class PowerCut(Exception):
     """The simulated machine lost power; nothing works until ``crash`` has been called."""
+
+
+def failing_sync(
+    path_part: str = "", *, skipped: int = 0, directories: bool = False
+) -> Callable[[str, str], OSError | None]:
+    """Return a ``fault`` that fails one sync of a path with ``path_part``, after ``skipped``."""
+    operations = ("fdatasync", "sync_dir") if directories else ("fdatasync",)
+
+    def fault(operation: str, path: str) -> OSError | None:
+        nonlocal skipped
+        if operation not in operations or path_part not in path:
+            return None
+        skipped -= 1
+        return OSError(errno.EIO, "simulated failure of a sync") if skipped == -1 else None
+
+    return fault
 
 
 class _Inode:
@@ -68,7 +85,7 @@ class _Inode:
     def evict(self, random: Random, share: float) -> None:
         """Replace ``share`` of the sectors that exist only in the cache with the disk's bytes."""
         for sector in sorted(self.cached_only):
-            if random.random() < share:
+            if share == 1.0 or random.random() < share:
                 self.cached_only.remove(sector)
                 start = sector * SECTOR_BYTES
                 end = min(start + SECTOR_BYTES, len(self.current))

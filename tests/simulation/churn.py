@@ -168,7 +168,7 @@ class Churn:
                         await victim.stopped.wait()
                 victim.disk.fault = None
             self._check()
-            await victim.crash()
+            await victim.crash(killed=rng.random() < 0.5)
             await asyncio.sleep(rng.uniform(3, 8) if kind == "long" else rng.uniform(0, 1))
             await self._start(victim)
             self.did[kind] += 1
@@ -195,7 +195,7 @@ class Churn:
             except PowerCut:
                 self.did["cut at the start"] += 1
                 victim._workers.stop()
-                victim.disk.crash()
+                rng.choice((victim.disk.crash, victim.disk.kill))()
         slow = rng.choice(("none", "none", "files", "-checkpoint", "-writer", "raft-log"))
         slow_s = rng.choice((0.05, 0.3, 1.0))
         victim._workers.latency_s = lambda draws, name: (

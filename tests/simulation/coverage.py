@@ -37,6 +37,7 @@ REACHED = (
     "pages put back",
     "power cuts mid-write",
     "full disks",
+    "failed syncs",
     "read errors",
     "flipped bits",
     "flipped bits refused",

@@ -231,13 +231,13 @@ class SimServer(SqlReplica):
             if held and self._held(path, offset).startswith(held):
                 self.disk.flip(path, offset, mask)
 
-    async def crash(self) -> None:
+    async def crash(self, *, killed: bool = False) -> None:
         self._refused = self.stopped_by
         lost = self.disk.lost_sectors
         calls, self._calls = self._calls, set()
         for call in calls:
             call.cancel()
-        await super().crash()
+        await super().crash(killed=killed)
         self.cluster.coverage.hit("crashes")
         if self.disk.lost_sectors > lost:
             self.cluster.coverage.hit("lost unsynced writes")

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from dqlite_py.errors import DiskFailed, DqliteError, StartRefused
-from tests.kit.disk import PowerCut
+from tests.kit.disk import PowerCut, failing_sync
 from tests.kit.loop import quick_jobs
 from tests.simulation.disks import DiskLosses
 from tests.simulation.member import Gone, SimServer
@@ -36,6 +36,7 @@ class Nemesis:
             (self.tear_checkpoint, 3),
             (self.tear_log, 3),
             (self.fill_disk, 2),
+            (self.fail_sync, 3),
             (self.fail_reads, 2),
             (self.flip_bit, 2),
             (self.rot_page, 2),
@@ -188,6 +189,21 @@ class Nemesis:
     async def fill_disk(self, victim: SimServer) -> None:
         operations = ("pwrite", "create")
         await self._fail_disk(victim, errno.ENOSPC, operations, "", "full disks")
+
+    async def fail_sync(self, victim: SimServer) -> None:
+        """Fail one sync and restart without a reboot; the dropped pages disappear later."""
+        path_part = self.rng.choice((".seg", ".seg", "/db/"))
+        victim.disk.fault = failing_sync(path_part, skipped=self.rng.randrange(8))
+        dropped = victim.disk.dropped_sectors
+        has_stopped = await self._until_stopped(victim, 6.0)
+        if victim.disk.dropped_sectors > dropped:
+            self.world.coverage.hit("failed syncs")
+        if victim.up:
+            await victim.crash(killed=True)
+        await self._restart(victim, self.rng.uniform(0.1, 2.0))
+        if has_stopped:
+            await asyncio.sleep(self.rng.uniform(0.1, 2.0))
+            victim.disk.evict(self.rng.choice((0.0, 1.0)))
 
     async def fail_reads(self, victim: SimServer) -> None:
         where = self.rng.choice(("/raft/", "/db/"))

@@ -47,7 +47,7 @@ _LATE = (
     ("sync_dir", "", 4),
     ("truncate", ".undo", 3),
 )
-_ANY = (*_EARLY, *_LATE, ("", "", 40))
+ANY = (*_EARLY, *_LATE, ("", "", 40))
 _STARTS_MAX = 4  # one after the other that are cut short
 # Far more pages than one change has: what is saved anew must differ from what was saved before.
 _KEYS = 80
@@ -84,17 +84,21 @@ class PowerCuts:
         for number in range(_KEYS):
             await put(member, b"k%d" % number, rng.randbytes(300))
         for _ in range(_ROUNDS):
+            await self._round()
+
+    async def _round(self) -> None:
+        rng = self._rng
+        await self._change()
+        if rng.random() < 0.5:
+            await self._member.replica.checkpoint()
             await self._change()
-            if rng.random() < 0.5:
-                await member.replica.checkpoint()
-                await self._change()
-            # What the first leaves is needed, and the second comes while that is saved or changed.
-            await rng.choice((self._cut, self._cut, self._give_up))(self._mostly(_LATE))
-            await self._change()
-            await self._cut(self._mostly(_EARLY))
+        # What the first leaves is needed, and the second comes while that is saved or changed.
+        await rng.choice((self._cut, self._cut, self._give_up))(self._mostly(_LATE))
+        await self._change()
+        await self._cut(self._mostly(_EARLY))
 
     def _mostly(self, points: Sequence[Point]) -> Sequence[Point]:
-        return points if self._rng.random() < 0.8 else _ANY
+        return points if self._rng.random() < 0.8 else ANY
 
     async def _ready(self) -> None:
         member = self._member
@@ -140,7 +144,7 @@ class PowerCuts:
             if kind in path and found not in READING and operation in ("", found):
                 left -= 1
                 if left == 0:
-                    self.did[f"{then.__name__} at {found} {kind}"] += 1
+                    self.did[f"{then.__name__.lstrip('_')} at {found} {kind}"] += 1
                     then()
 
         self._member.disk.fault = fault
@@ -157,14 +161,13 @@ class PowerCuts:
         if not work.cancelled():
             work.result()
 
+    def _lose_power(self) -> None:
+        self._member.disk.cut_power_at = self._member.disk.changes
+
     async def _cut(self, points: Sequence[Point]) -> None:
         """Lose power in a checkpoint, or right behind it; miss nothing after the next start."""
         disk, expected = self._member.disk, await self._content()
-
-        def cut() -> None:
-            disk.cut_power_at = disk.changes
-
-        self._at_one_of(points, cut)
+        self._at_one_of(points, self._lose_power)
         with suppress(PowerCut, Fatal):
             await self._member.replica.checkpoint()
         disk.fault = None
@@ -195,7 +198,7 @@ class PowerCuts:
         await self._ready()
 
 
-def run(seed: int, folder: Path) -> Counter[str]:
+def run(seed: int, folder: Path, course: type[PowerCuts] = PowerCuts) -> Counter[str]:
     """Run one seed; return what was done, or raise what did not hold."""
     rng = random.Random(f"{seed}/limits of power cuts")
     limits = replace(
@@ -211,7 +214,7 @@ def run(seed: int, folder: Path) -> Counter[str]:
     async def main() -> Counter[str]:
         cluster = Cluster(seed, folder, 1, limits)
         await cluster.start()
-        scene = PowerCuts(cluster, seed)
+        scene = course(cluster, seed)
         try:
             await scene.run()
         finally:
