@@ -6,7 +6,6 @@ the page cache.
 
 from __future__ import annotations
 
-import errno
 from array import array
 from collections.abc import Callable
 from contextlib import suppress
