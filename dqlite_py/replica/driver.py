@@ -469,7 +469,7 @@ class Driver:
         Else an append that is repeated would be acknowledged: for the core it is in the log.
         """
         self.stop()
-        self._tasks.fail(error)
+        self._tasks.abort(error)
 
     def _stored(self, messages: list[Message], result: WriteResult | None = None) -> None:
         """Everything ``messages`` asked for is durable: tell the others, then the own core.

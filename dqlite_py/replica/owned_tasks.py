@@ -51,7 +51,12 @@ class OwnedTasks:
 
         Not for a damaged database file, if another member may have a better one.
         """
-        if self._error is not None or (isinstance(error, CorruptFile) and self.heals(error)):
+        if self._error is None and not (isinstance(error, CorruptFile) and self.heals(error)):
+            self.abort(error)
+
+    def abort(self, error: BaseException) -> None:
+        """Like ``fail``, but also for a damaged file: the replica can no longer repair one."""
+        if self._error is not None:
             return
         self._error = error
         if self._failed is not None and not self._failed.done():

@@ -27,9 +27,7 @@ def parts_record(record: DatabaseRecord) -> DatabaseRecord:
 class ReceivedParts:
     """Parts that came with a snapshot, because the log begins behind them."""
 
-    def __init__(
-        self, disk: Disk, path: str, page_size: int = 4096, sums: array[int] | None = None
-    ) -> None:
+    def __init__(self, disk: Disk, path: str, page_size: int, sums: array[int] | None) -> None:
         """Find them in the file at ``path``. Raises CorruptFile or DiskFailed.
 
         ``sums`` has a checksum for every ``page_size`` bytes of the file, unless an earlier release

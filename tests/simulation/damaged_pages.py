@@ -21,7 +21,7 @@ from unittest.mock import patch
 
 import apsw
 
-from dqlite_py.errors import DqliteError, StatementFailed
+from dqlite_py.errors import CorruptFile, DqliteError, StatementFailed
 from dqlite_py.kv.encoded import EncodedRange
 from dqlite_py.kv.upkeep import Upkeep
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -38,6 +38,7 @@ _SIZES = (200, 900, 3000)  # of values; the largest need overflow pages
 _ALL_KEYS = rpc.RangeRequest(key=b"k", range_end=b"l")
 _COPIES = ("/export/", "/staging/", "/healing/")
 _REQUEST_LIMIT_S = 200.0
+_RESTARTS_MAX = 8
 
 
 class DamagedPages:
@@ -76,13 +77,28 @@ class DamagedPages:
 
     async def _prepare(self) -> None:
         """Have all data in the victim's files and none of it in SQLite's caches."""
-        await self._cluster.settle()
+        await self._settle()
         await self._repaired()
-        if self._rng.random() < 0.5:
-            await self._lead(self._victim)
         await self._write(await self._lead(self._sound[0]), self._rng.randrange(_KEYS))
-        await self._cluster.settle()
+        await self._settle()
         await self._victim.replica.checkpoint()
+        if self._rng.random() < 0.3:
+            await self._lead(self._victim)
+
+    async def _settle(self) -> None:
+        """Wait until all members have applied the same; restart the victim whenever it stops."""
+        for _ in range(_RESTARTS_MAX):
+            settled = asyncio.ensure_future(self._cluster.settle())
+            await asyncio.sleep(0.1)
+            while not (settled.done() or self._victim.stopped_by):
+                await asyncio.sleep(0.1)
+            if self._victim.stopped_by is None:
+                return settled.result()
+            assert isinstance(self._victim.stopped_by, CorruptFile), self._victim.stopped_by
+            self.did["stopped over damage"] += 1
+            settled.cancel()
+            await asyncio.gather(settled, return_exceptions=True)
+        raise AssertionError("the damaged member stops again and again")
 
     async def _repaired(self) -> None:
         await self._cluster.wait_for(
@@ -114,12 +130,13 @@ class DamagedPages:
         """Return a fault that damages a file at a few of the first operations on such files."""
         rng, disk = self._rng, self._victim.disk
         moments = {rng.randrange(rng.choice((1, 5, 30, 200))) for _ in range(4)}
-        count = -1
+        spares_databases, count = rng.random() < 0.4, -1
 
         def fault(operation: str, path: str) -> None:
             nonlocal count
             is_copy = any(folder in path for folder in _COPIES)
-            if operation not in ("pread", "pwrite") or not (is_copy or path.endswith(".sqlite")):
+            is_target = is_copy or (path.endswith(".sqlite") and not spares_databases)
+            if operation not in ("pread", "pwrite") or not is_target:
                 return
             count += 1
             if count in moments and (size_bytes := len(disk.files().get(path, b""))):
@@ -233,7 +250,7 @@ class DamagedPages:
                 await member.replica.checkpoint()
         await behind.start()
         self._victim.disk.fault = fault
-        await self._cluster.settle()
+        await self._settle()
         self.did["snapshots"] += behind.snapshots_received
         await self._list(behind)
         await self._query(behind)

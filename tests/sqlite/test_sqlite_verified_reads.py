@@ -1,0 +1,66 @@
+"""Bytes that a database uses besides whole pages of its file are verified too."""
+
+from __future__ import annotations
+
+import os
+from array import array
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from dqlite_py.errors import DiskFailed
+from dqlite_py.sqlite.database import Database
+from dqlite_py.system.disk import OsDisk, OsFile
+from dqlite_py.vfs.overflow import Overflow
+from dqlite_py.vfs.sums import ImageSums, PageSums
+from tests.kit.replicated import create, execute, statement
+
+PAGE_BYTES = 4096
+FOREIGN_KEYS_BYTE = 67  # of the header; see vfs.genesis
+
+
+class RecordingDisk(OsDisk):
+    """Keeps the last file that was opened, which has no name once it is in use."""
+
+    file: OsFile
+
+    def open(self, path: str, *, create: bool = False) -> OsFile:
+        self.file = super().open(path, create=create)
+        return self.file
+
+
+def test_a_damaged_page_of_a_large_transaction_is_neither_read_nor_saved(tmp_path: Path) -> None:
+    disk = RecordingDisk()
+    overflow = Overflow(disk, str(tmp_path / "overflow"))
+    with closing(create(tmp_path, "one", overflow=overflow, large_bytes=PAGE_BYTES)) as database:
+        fill = statement("CREATE TABLE t AS SELECT zeroblob(100000) AS b")
+        database.set_committed(execute(database, fill).position)
+        disk.file.pwrite(b"damage", 10 * PAGE_BYTES + 100)
+        with pytest.raises(DiskFailed, match="wrong checksum"):
+            database.read(statement("SELECT b FROM t"))
+        with pytest.raises(DiskFailed, match="wrong checksum"):
+            database.checkpoint()
+
+
+def test_a_damaged_header_does_not_turn_foreign_keys_off(tmp_path: Path) -> None:
+    """The log has a newer first page, so SQLite never reads the damaged one."""
+    with closing(create(tmp_path, "one", keys_hold=True)) as leader:
+        batch = execute(leader, statement("CREATE TABLE t(a)")).batch
+    path = Path(leader.path)
+    image, sums = bytearray(path.read_bytes()), ImageSums(PAGE_BYTES)
+    sums.add(bytes(image))
+    image[FOREIGN_KEYS_BYTE] ^= 2
+    path.write_bytes(image)
+    known = PageSums(PAGE_BYTES, sums.sums)
+    with closing(Database(str(path), page_size=PAGE_BYTES, sums=known)) as database:
+        database.inject(batch)
+        database.open_sql(readers=1)
+        assert database.read(statement("PRAGMA foreign_keys")) == [(1,)]
+
+
+def test_no_checksum_is_learned_from_a_page_that_an_unfinished_checkpoint_wrote() -> None:
+    sums = PageSums(PAGE_BYTES, array("I"))
+    sums.forget([2])
+    sums.learn(1, os.urandom(3 * PAGE_BYTES))
+    assert [sums.has(number) for number in (1, 2, 3)] == [True, False, True]
