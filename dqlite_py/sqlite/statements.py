@@ -538,6 +538,9 @@ def look(
         if isinstance(error, apsw.Error) and not is_the_statements(error):
             raise
         return None
+    except BaseException:  # of a signal handler: its traceback would keep the read transaction open
+        cursor.close(True)
+        raise
     finally:
         guard.on = False
     return None if rows is None else Found(only.columns or (), rows, guard.touched.reads)
