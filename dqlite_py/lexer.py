@@ -12,6 +12,21 @@ TOKEN = re.compile(
     r"""|\[[^\]]*(?:\]|\Z)|\w+|\s+|.""",
     re.DOTALL,
 )
+_BLANK = r"(?:[\s\ufeff]++|--[^\n]*+|/\*.*?(?:\*/|\Z))"
+# Everything up to the next semicolon that is outside of comments and quotes. A quote or comment
+# that is not closed does not match.
+_THROUGH_SEMICOLON = re.compile(
+    r"""(?:[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]"""
+    r"""|--[^\n]*+|/\*.*?\*/|/(?!\*)|-)*+;""",
+    re.DOTALL,
+)
+_TRIGGER = re.compile(
+    rf"{_BLANK}*+(?:explain{_BLANK}++(?:query{_BLANK}++plan{_BLANK}++)?)?"
+    rf"create{_BLANK}++(?:temp(?:orary)?{_BLANK}++)?trigger\b",
+    re.DOTALL | re.IGNORECASE,
+)
+_TRIGGER_END = re.compile(rf"{_BLANK}*+end{_BLANK}*+;", re.DOTALL | re.IGNORECASE)
+_EMPTY = re.compile(rf"{_BLANK}*+;?", re.DOTALL)
 
 
 def tokens(sql: str) -> Iterator[re.Match[str]]:
@@ -24,3 +39,31 @@ def tokens(sql: str) -> Iterator[re.Match[str]]:
 def is_blank(token: str) -> bool:
     """Tell whether a token is white space or a comment; to SQLite a byte order mark is, too."""
     return token.isspace() or token.startswith(("--", "/*", "\ufeff"))
+
+
+def statement_end(text: str, start: int = 0) -> int | None:
+    """Return the offset after the semicolon that ends the statement at ``start``.
+
+    Returns None if the statement is incomplete. Semicolons in a trigger's body belong to the
+    trigger, as in sqlite3_complete().
+    """
+    part = _THROUGH_SEMICOLON.match(text, start)
+    if part is not None and _TRIGGER.match(text, start):
+        while part is not None and not _TRIGGER_END.match(text, part.start()):
+            part = _THROUGH_SEMICOLON.match(text, part.end())
+    return None if part is None else part.end()
+
+
+def is_empty(sql: str) -> bool:
+    """Return whether ``sql`` has only white space and comments, and perhaps a final semicolon."""
+    return _EMPTY.fullmatch(sql) is not None
+
+
+def split(script: str) -> Iterator[str]:
+    """Yield each statement of ``script`` with its semicolon; the last may lack it."""
+    start = 0
+    while start < len(script):
+        end = statement_end(script, start) or len(script)
+        if not is_empty(statement := script[start:end]):
+            yield statement.strip()
+        start = end

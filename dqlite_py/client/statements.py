@@ -12,6 +12,7 @@ from itertools import pairwise
 from typing import TypeVar
 
 from dqlite_py import lexer
+from dqlite_py.lexer import split as split  # also imported from here
 
 READS = {"SELECT", "VALUES", "EXPLAIN"}
 AFTER_WITH = READS | {"INSERT", "REPLACE", "UPDATE", "DELETE"}
@@ -96,37 +97,7 @@ def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def split(script: str) -> Iterator[str]:
-    """Yield each statement of ``script`` with its semicolon; the last may lack it.
-
-    Semicolons inside a trigger's body belong to the trigger. Source: sqlite3_complete().
-    """
-    piece: list[str] = []
-    words: list[str] = []
-    for found in lexer.TOKEN.finditer(script):
-        token = found.group()
-        piece.append(token)
-        if lexer.is_blank(token):
-            continue
-        words.append(token.upper())
-        if _ends(words):
-            if len(words) > 1:
-                yield "".join(piece).strip()
-            piece, words = [], []
-    if words:
-        yield "".join(piece).strip()
-
-
 def is_complete(text: str) -> bool:
     """Tell whether ``text`` ends with a whole statement, so that a shell can send it."""
     statements = list(split(text))
-    return not statements or _ends([token.upper() for token in tokens(statements[-1])])
-
-
-def _ends(words: list[str]) -> bool:
-    """Tell whether the last of ``words`` is the semicolon that ends their statement."""
-    if words[-1] != ";":
-        return False
-    begins = words[1:] if words[0] == "EXPLAIN" else words
-    is_trigger = begins[0] == "CREATE" and "TRIGGER" in begins[1:3]
-    return not is_trigger or words[-3:] == [";", "END", ";"]
+    return not statements or lexer.statement_end(statements[-1]) is not None
