@@ -15,6 +15,7 @@ from dqlite_py.api.maintenance import Committed
 from dqlite_py.api.status import status_of
 from dqlite_py.api.version import CLUSTER_VERSION, SERVER_VERSION, STORAGE_VERSION
 from dqlite_py.api.web import JSON, Answer, Page, Query, refusal
+from dqlite_py.config.parsing import seconds
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort
@@ -156,7 +157,16 @@ def _checked(root: str, checks: Mapping[str, Check], counts: CheckCounts) -> dic
         if "noleader" in query:  # as clients of rqlite ask whether this server runs
             excluded.add("linearizable_read")
         wanted = {name: checks[name] for name in checks if name not in excluded}
-        return await _run(wanted, query, note)
+        if "timeout" not in query:
+            return await _run(wanted, query, note)
+        timeout_s = seconds(query["timeout"][0])  # an option of rqlite
+        if timeout_s is None:
+            return refusal(400, "timeout must be a duration, such as 500ms")
+        try:
+            async with asyncio.timeout(timeout_s or None):
+                return await _run(wanted, query, note)
+        except TimeoutError:
+            return refusal(503, "the checks did not finish within the timeout")
 
     def one(name: str) -> Page:
         return lambda query: _run({name: checks[name]}, query, note)

@@ -8,19 +8,24 @@ status says that nothing has happened, and some clients then ask the next server
 from __future__ import annotations
 
 import asyncio
+import gzip
+import io
+import zlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
-from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from dqlite_py import lexer
-from dqlite_py.api import rqlite_cluster
+from dqlite_py.api import rqlite_cluster, rqlite_options, rqlite_scripts, rqlite_steps
 from dqlite_py.api.calls import Calls
 from dqlite_py.api.gateway import ASIDE_BYTES
-from dqlite_py.api.routes import Route
+from dqlite_py.api.routes import Kind, Route
 from dqlite_py.api.rqlite_answer import Answer, Results
-from dqlite_py.api.rqlite_json import script, statements, writer
+from dqlite_py.api.rqlite_backup import send_backup
+from dqlite_py.api.rqlite_json import statements, writer
+from dqlite_py.api.rqlite_load import GZIP_HEAD, NOT_A_FILE, Load
 from dqlite_py.api.rqlite_options import Options
+from dqlite_py.api.rqlite_scratch import ScratchSpace
+from dqlite_py.api.rqlite_scripts import RunSingles, Script
 from dqlite_py.api.rqlite_statements import SQL, Run, Statements, write_one
 from dqlite_py.api.status import Code, status_of
 from dqlite_py.api.web_callers import WebCallers
@@ -32,12 +37,30 @@ from dqlite_py.loop.aside import Aside
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 
-FILE_HEAD: Final = b"SQLite format 3\0"
-SENT_FILE: Final = (
-    "a file of SQLite goes in by `dqlite-py sql NAME -c '.restore FILE'`; here send its dump"
-)
-SQL_BACKUP: Final = "this sends a file of SQLite; `dqlite-py sql NAME -c .dump` writes SQL"
 KEYS_OFF: Final = "foreign_keys=off"  # for a dump, unless its URL says otherwise
+# rqlite's other endpoints, and what to use instead.
+NOT_IMPLEMENTED: Final = {
+    "/db/sql": "statements are never rewritten here",
+    "/snapshot": "the Raft log is compacted automatically; for a backup use /db/backup",
+    "/reap": "old snapshots are removed automatically",
+    "/remove": "run `dqlite-py member remove`",
+    "/promote": "run `dqlite-py member promote`",
+    "/demote": "run `dqlite-py member remove`, and add the server again as a learner",
+}
+MOVE_LEADER: Final = "POST /leader is not implemented: run `dqlite-py leader move`"
+
+
+class _Page(NamedTuple):
+    methods: str
+    options: frozenset[str]  # the names that its URL may have
+    handle: Callable[[_Asked], Awaitable[None]]
+
+
+class _Body(NamedTuple):
+    """The strings of a request."""
+
+    strings: Sequence[pb.Statement]
+    is_script: bool  # see ``rqlite_steps.is_script``
 
 
 class SqlOverHttp:
@@ -50,6 +73,7 @@ class SqlOverHttp:
         callers: WebCallers,
         *,
         most_message_bytes: int,
+        scratch_directory: str,
         more: Mapping[str, WebHandler] | None = None,
     ) -> None:
         self._routes = routes
@@ -58,15 +82,17 @@ class SqlOverHttp:
         self._most_message_bytes = most_message_bytes
         self._aside = Aside(1)
         self._more = more or {}
-        self._pages: dict[str, tuple[str, Callable[[_Asked], Awaitable[None]]]] = {
-            "/db/execute": ("POST", self._execute),
-            "/db/query": ("GET, POST", self._query),
-            "/db/request": ("POST", self._mixed),
-            "/db/load": ("POST", self._load),
-            "/db/backup": ("GET", _backup),
-            "/status": ("GET", _status),
-            "/nodes": ("GET", _nodes),
-            "/leader": ("GET", _leader),
+        self._scratch = ScratchSpace(scratch_directory)
+        self._pages = {
+            "/db/execute": _Page("POST", rqlite_options.FOR_STATEMENTS, self._execute),
+            "/db/query": _Page("GET, POST", rqlite_options.FOR_URL_QUERY, self._query),
+            "/db/request": _Page("POST", rqlite_options.FOR_STATEMENTS, self._mixed),
+            "/db/load": _Page("POST", rqlite_options.FOR_STATEMENTS, self._load),
+            "/boot": _Page("POST", rqlite_options.FOR_BOOT, self._load),
+            "/db/backup": _Page("GET", rqlite_options.FOR_BACKUP, self._backup),
+            "/status": _Page("GET", rqlite_options.FOR_STATUS, _status),
+            "/nodes": _Page("GET", rqlite_options.FOR_NODES, _nodes),
+            "/leader": _Page("GET", rqlite_options.FOR_NODES, _leader),
         }
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
@@ -88,14 +114,13 @@ class SqlOverHttp:
             await answer.refuse(told)
 
     async def _answer(self, request: WebRequest, answer: Answer) -> None:
-        methods, handle = self._pages.get(request.path, ("", None))
-        if handle is None:
-            known = ", ".join((*self._pages, *self._more))
-            raise Refused(Code.NOT_FOUND, f"there is no such path, but {known}")
-        if request.method not in methods.split(", "):
-            await answer.fail(405, f"{request.path} takes {methods}", [("allow", methods)])
+        page = self._page(request.path)
+        if request.method not in page.methods.split(", "):
+            is_step_down = (request.method, request.path) == ("POST", "/leader")
+            text = MOVE_LEADER if is_step_down else f"{request.path} takes {page.methods}"
+            await answer.fail(405, text, [("allow", page.methods)])
             return
-        options = Options.of(request.query)
+        options = Options.of(request.query, page.options)
         now_s, timeout_s = asyncio.get_running_loop().time, options.timeout_s
         began_s = now_s()
         call = await self._callers.call(request, timeout_s)
@@ -110,69 +135,123 @@ class SqlOverHttp:
                 old = isinstance(refused.__cause__, AuthOldRevision)
                 if not old or not self._callers.forget(request):
                     raise
+                if self._routes[path].kind is Kind.BIDI:  # its requests cannot be read again
+                    raise
             call = await self._callers.call(request, call.remaining_s)
             return await self._calls.run(self._routes[path], call, *arguments)
 
-        await handle(_Asked(request, options, run, answer, self._aside))
+        await page.handle(_Asked(request, options, run, answer, self._aside))
+
+    def _page(self, path: str) -> _Page:
+        if path in self._pages:
+            return self._pages[path]
+        if path in NOT_IMPLEMENTED:
+            raise Refused(Code.UNIMPLEMENTED, f"{path} is not implemented: {NOT_IMPLEMENTED[path]}")
+        known = ", ".join((*self._pages, *self._more))
+        raise Refused(Code.NOT_FOUND, f"there is no such path, but {known}")
 
     # --- statements -----------------------------------------------------------------------------
     async def _execute(self, asked: _Asked) -> None:
-        said = await self._said(asked)
-        if asked.options.is_plain and len(said) == 1:
+        said, is_script = await self._body(asked)
+        if asked.options.is_plain and len(said) == 1 and not is_script:
             run = await write_one(asked.run, asked.options, asked.answer, said)
             if run is None:
                 return
             asked = asked._replace(run=run)
         elif await _redirected(asked):
             return
-        together = asked.options.has("transaction")
-        await _answer(asked, Statements.write_together if together else Statements.write, said)
+        if is_script:
+            await _answer_script(asked, Statements.write, said)
+        else:
+            together = asked.options.has("transaction") and said
+            await _answer(asked, Statements.write_together if together else Statements.write, said)
 
     async def _mixed(self, asked: _Asked) -> None:
-        said = await self._said(asked)
+        said, is_script = await self._body(asked)
         if await _redirected(asked):
             return
+        await _confirm_leader(asked)
         together = asked.options.has("transaction") and len(said) > 1
-        run = Statements.read_and_write_together if together else Statements.read_and_write
-        await _answer(asked, run, said)
+        # Only in a script can an older leader be found out before it ignores qualify_columns.
+        if not (is_script or (together and asked.options.has("qualify_columns"))):
+            run = Statements.read_and_write_together if together else Statements.read_and_write
+            await _answer(asked, run, said)
+        elif await self._aside.run(rqlite_scripts.only_reads, rqlite_steps.steps(said)):
+            await _answer_read_script(asked, said)
+        else:
+            await _answer_script(asked, Statements.read_and_write, said)
 
     async def _query(self, asked: _Asked) -> None:
         if asked.request.method == "POST":
-            said = await self._said(asked)
+            if "q" in asked.options.said:
+                raise Refused(Code.INVALID_ARGUMENT, "q is for GET: send the query in the body")
+            said, is_script = await self._body(asked)
         elif asked.options.has("create"):
             raise Refused(Code.INVALID_ARGUMENT, "a database is made by POST")  # not by a link
         elif query := asked.options.said.get("q"):
             said = [pb.Statement(sql=query)]
+            is_script = rqlite_steps.is_script(said)
         else:
             raise Refused(Code.INVALID_ARGUMENT, "say what to read, as in /db/query?q=SELECT+1")
+        await _confirm_leader(asked)
+        if is_script:
+            await _answer_read_script(asked, said)
+            return
         together = asked.options.has("transaction") and len(said) > 1
         await _answer(asked, Statements.read_together if together else Statements.read_all, said)
 
-    async def _load(self, asked: _Asked) -> None:
-        """Run a dump: all of it or nothing."""
-        body = await asked.request.read(self._most_message_bytes)
-        if body.startswith(FILE_HEAD):
-            raise Refused(Code.INVALID_ARGUMENT, SENT_FILE)
-        said = await self._aside.run(script, body, _frames)
-        options = Options.of(f"{asked.request.query}&{KEYS_OFF}")
-        await _answer(asked._replace(options=options), Statements.write_together, said)
-
-    async def _said(self, asked: _Asked) -> Sequence[pb.Statement]:
+    async def _body(self, asked: _Asked) -> _Body:
         body = asked.request.whole
         if body is None or len(body) > self._most_message_bytes:
             body = await asked.request.read(self._most_message_bytes)
+        if body.startswith(GZIP_HEAD):
+            body = await self._aside.run(_decompressed, body, self._most_message_bytes)
         if len(body) < ASIDE_BYTES:
-            return statements(body)
-        return await self._aside.run(statements, body)
+            return _parsed(body, asked.options)
+        return await self._aside.run(_parsed, body, asked.options)
+
+    # --- whole databases ------------------------------------------------------------------------
+    async def _load(self, asked: _Asked) -> None:
+        """Serve /db/load, which takes a SQLite file or a dump, and /boot, which takes a file."""
+        if await _redirected(asked):
+            return
+        options = Options.of(f"{asked.request.query}&{KEYS_OFF}")
+        results = Results(asked.answer, options)
+        async with self._scratch.for_request() as scratch:
+            load = Load(asked.run, options, results, scratch)
+            try:
+                upload = await load.receive(asked.request)
+                if await load.is_file(upload):
+                    await load.restore(upload)
+                elif asked.request.path == "/boot":
+                    raise Refused(Code.INVALID_ARGUMENT, NOT_A_FILE)
+                else:
+                    await load.run_dump(upload, self._most_message_bytes)
+            except Refused as refused:
+                await results.refuse(refused, 1)
+            else:
+                await results.end()
+
+    async def _backup(self, asked: _Asked) -> None:
+        async with self._scratch.for_request() as scratch:
+            await send_backup(asked.run, asked.options, asked.answer, scratch)
 
 
-def _frames(sql: str) -> bool:
-    """Tell whether a statement of a dump only begins or ends it, or is about foreign keys.
+def _parsed(body: bytes, options: Options) -> _Body:
+    # An empty array is how rqlite's clients wait for their queued writes.
+    strings = statements(body, may_be_empty=options.has("queue") and options.has("wait"))
+    return _Body(strings, rqlite_steps.is_script(strings))
 
-    A table may come before the one that it refers to, so these are not checked anyway.
-    """
-    words = [word.group().upper() for word in islice(lexer.tokens(sql), 2)]
-    return words[0] in {"BEGIN", "COMMIT"} or words == ["PRAGMA", "FOREIGN_KEYS"]
+
+def _decompressed(body: bytes, max_bytes: int) -> bytes:
+    try:
+        with gzip.GzipFile(fileobj=io.BytesIO(body)) as file:
+            data = file.read(max_bytes + 1)
+    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+        raise Refused(Code.INVALID_ARGUMENT, f"cannot decompress the body: {error}") from error
+    if len(data) > max_bytes:
+        raise BodyTooLarge(max_bytes)
+    return data
 
 
 class _Asked(NamedTuple):
@@ -184,6 +263,10 @@ class _Asked(NamedTuple):
     answer: Answer
     aside: Aside
 
+    def statements(self, results: Results) -> Statements:
+        """Return the runner of single statements."""
+        return Statements(self.run, self.options, results, self.aside)
+
     async def say(self, said: Any) -> None:
         """Answer with one value."""
         text = writer(pretty=self.options.has("pretty")).text(said, 0)
@@ -191,19 +274,58 @@ class _Asked(NamedTuple):
         await self.answer.end()
 
 
-async def _answer(
-    asked: _Asked,
-    run: Callable[[Statements, Sequence[pb.Statement]], Awaitable[None]],
-    said: Sequence[pb.Statement],
-) -> None:
-    """Run the statements of a request, and send what they came to."""
+async def _respond(asked: _Asked, count: int, run: Callable[[Results], Awaitable[None]]) -> None:
+    """Let ``run`` produce the results of ``count`` strings, and end the response."""
     results = Results(asked.answer, asked.options)
     try:
-        await run(Statements(asked.run, asked.options, results, asked.aside), said)
+        await run(results)
     except Refused as refused:
-        await results.refuse(refused, len(said))
+        await results.refuse(refused, count)
     else:
         await results.end()
+
+
+async def _answer(asked: _Asked, run: RunSingles, said: Sequence[pb.Statement]) -> None:
+    """Respond to a request whose strings are single statements."""
+    await _respond(asked, len(said), lambda results: run(asked.statements(results), said))
+
+
+async def _answer_script(
+    asked: _Asked, run_singles: RunSingles, said: Sequence[pb.Statement]
+) -> None:
+    """Respond to a script that may write."""
+    steps, is_atomic = rqlite_steps.steps(said), asked.options.has("transaction")
+    if is_atomic:
+        steps = rqlite_scripts.inside_transaction(steps)
+
+    def run(results: Results) -> Awaitable[None]:
+        script = Script(asked.run, asked.options, results, asked.aside, steps)
+        return script.run_atomically() if is_atomic else script.run(run_singles)
+
+    await _respond(asked, len(said), run)
+
+
+async def _answer_read_script(asked: _Asked, said: Sequence[pb.Statement]) -> None:
+    """Respond to a script that may only read."""
+    steps: list[rqlite_steps.Step] = await asked.aside.run(list, rqlite_steps.steps(said))
+    await _respond(
+        asked,
+        len(said),
+        lambda results: rqlite_scripts.read_script(asked.statements(results), results, steps),
+    )
+
+
+async def _confirm_leader(asked: _Asked) -> None:
+    """Enforce linearizable_timeout: raise Refused unless a quorum confirms the leader in time."""
+    options = asked.options
+    if not options.linearizable_ms or options.consistency != pb.LINEARIZABLE:
+        return
+    try:
+        async with asyncio.timeout(options.linearizable_ms / 1000):
+            await asked.run(SQL + "ListDatabases", pb.ListDatabasesRequest())
+    except TimeoutError:
+        text = "no quorum confirmed the leader within linearizable_timeout: retry"
+        raise Refused(Code.DEADLINE_EXCEEDED, text) from None
 
 
 async def _redirected(asked: _Asked) -> bool:
@@ -219,20 +341,14 @@ async def _redirected(asked: _Asked) -> bool:
     return True
 
 
-async def _backup(asked: _Asked) -> None:
-    if asked.options.said.get("fmt", "binary") != "binary":
-        raise Refused(Code.INVALID_ARGUMENT, SQL_BACKUP)
-    asked.answer.be_file()
-
-    async def send(piece: pb.BackupResponse) -> None:
-        await asked.answer.put(piece.data)
-
-    await asked.run(SQL + "Backup", pb.BackupRequest(database=asked.options.database), send)
-    await asked.answer.end()
-
-
 async def _status(asked: _Asked) -> None:
-    await asked.say(await rqlite_cluster.status(asked.run))
+    status: Any = await rqlite_cluster.status(asked.run)
+    key = asked.options.said.get("key", "")
+    for name in key.split(".") if key else ():
+        if not isinstance(status, Mapping) or name not in status:
+            raise Refused(Code.NOT_FOUND, f"/status has no key {key!r}")
+        status = status[name]
+    await asked.say(status)
 
 
 async def _nodes(asked: _Asked) -> None:

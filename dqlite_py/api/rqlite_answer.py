@@ -43,9 +43,9 @@ class Answer:
         self._held_bytes = 0
         self._content_type = JSON_UTF8
 
-    def be_file(self) -> None:
+    def be_file(self, content_type: str) -> None:
         """Send bytes that are no JSON."""
-        self._content_type = "application/octet-stream"
+        self._content_type = content_type
 
     def hold(self, data: bytes) -> bool:
         """Keep a piece of the answer; return whether it is time for `send`."""
@@ -110,6 +110,11 @@ class Answer:
         await self.fail(int(status), text, headers)
 
 
+def is_outcome_unknown(refused: Refused) -> bool:
+    """Return whether a write that ended with this status may have been committed."""
+    return refused.code is Code.DEADLINE_EXCEEDED or isinstance(refused.__cause__, OutcomeUnknown)
+
+
 def plain(text: str) -> str:
     """Return an error's text without the name of who says it over gRPC."""
     return text.removeprefix("etcdserver: ").removeprefix("dqlite: ")
@@ -128,7 +133,11 @@ class Results:
         self._has_times = options.has("timings")
         self._began_s = time.perf_counter()
         self._count = 0
-        self.sequence_number = 0  # of a write that the client wants queued
+        self._version = 0  # the newest version of the database that the request wrote or read
+
+    def saw(self, version: int) -> None:
+        """Record the version of the database that a statement wrote or read."""
+        self._version = max(self._version, version)
 
     async def add(self, fields: Mapping[str, Any]) -> None:
         """Add a result that is known as a whole."""
@@ -140,7 +149,10 @@ class Results:
 
     async def fail(self, error: pb.StatementError, fields: Mapping[str, Any] | None = None) -> None:
         """Add what SQLite says of a statement that it has refused."""
-        await self.add({**told(error), **(fields or {})})
+        described = told(error)
+        if self._options.errors:
+            del described["error_v2" if self._options.errors == "v1" else "error"]
+        await self.add({**described, **(fields or {})})
 
     async def add_rows(
         self, columns: Iterable[pb.Column], rows: Sequence[Any], fields: Mapping[str, Any]
@@ -176,8 +188,10 @@ class Results:
         write = self._writer
         text = f"{write.line(1)}]" if self._count else self._head() + "]"
         fields = self.timed(self._began_s)
-        if self.sequence_number:
-            fields["sequence_number"] = self.sequence_number
+        if self._version and self._options.has("queue"):
+            fields["sequence_number"] = self._version
+        if self._version and self._options.has("raft_index"):
+            fields["raft_index"] = (self._version + 1) // 2  # see "Versions" in sql/DESIGN.md
         for name, value in fields.items():
             text += "," + write.field(name, value, 0)
         self._answer.hold(f"{text}{write.line(0)}}}\n".encode())
@@ -189,16 +203,19 @@ class Results:
         Raises it if a status can tell of it: then nothing has happened, and some clients ask the
         next server.
         """
-        late = refused.code is Code.DEADLINE_EXCEEDED
-        is_open = self.writing and (late or isinstance(refused.__cause__, OutcomeUnknown))
+        is_open = self.writing and is_outcome_unknown(refused)
         if not (is_open or self.wrote or self._answer.begun):
             raise refused
         text = plain(refused.text)
         under_way = self._count + self.writing if is_open else 0
         while self._count < max(count, 1):
             told = f"{UNKNOWN if self._count < under_way else NOT_RUN}: {text}"
-            await self.add({"error": told if is_open else text})
+            await self.add(self.error_fields(told if is_open else text))
         await self.end()
+
+    def error_fields(self, text: str) -> dict[str, Any]:
+        """Return the fields of an error that has no SQLite result code."""
+        return {"error_v2": {"message": text}} if self._options.errors == "v2" else {"error": text}
 
     def _next(self) -> str:
         self._count += 1

@@ -20,6 +20,8 @@ from typing import Any, Final
 
 import orjson
 
+from dqlite_py import lexer
+from dqlite_py.api import rqlite_steps
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.pb import sql_pb2 as pb
 
@@ -31,6 +33,7 @@ NO_BLOB: Final = (
     "a list among the values is a blob, numbers from 0 to 255; "
     'other values stand beside the statement: ["SELECT ?, ?", 1, "a"]'
 )
+_HEX_BLOB: Final = re.compile(r"\s*+[xX]'([0-9a-fA-F]*+)'\s*+")
 _TYPES: Final = {int: "integer", float: "real", str: "text", bytes: "blob"}
 _DATES: Final = frozenset({"date", "datetime", "timestamp"})
 # Beyond it an integer in a column of dates counts milliseconds.
@@ -50,7 +53,7 @@ _TEXT_OR_INFINITE: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?Infinity')
 
 
 # --- what is sent ---------------------------------------------------------------------------------
-def statements(body: bytes) -> Sequence[pb.Statement]:
+def statements(body: bytes, may_be_empty: bool = False) -> Sequence[pb.Statement]:
     """Return the statements of a request; raise Refused for what is none.
 
     A body that is no JSON array is SQL: one statement after the other. They are parts of one
@@ -67,7 +70,7 @@ def statements(body: bytes) -> Sequence[pb.Statement]:
         raise _bad("the JSON is nested too deeply") from None
     except ValueError as error:
         raise _bad(f"the body is no JSON: {error}") from None
-    if not isinstance(said, list) or not said:
+    if not isinstance(said, list) or not (said or may_be_empty):
         raise _bad(NO_STATEMENTS)
     found = pb.ExecuteRequest().statements
     try:
@@ -78,22 +81,22 @@ def statements(body: bytes) -> Sequence[pb.Statement]:
     return found
 
 
-def script(
-    body: bytes, leaves_out: Callable[[str], bool] = lambda _: False
-) -> Sequence[pb.Statement]:
-    """Return the statements of a script, but those that ``leaves_out`` names."""
-    # Here: it belongs to the driver, which a server need not load for most of its life.
-    from dqlite_py.client.statements import split
+def script(body: bytes) -> Sequence[pb.Statement]:
+    """Return the statements of a body of SQL, each of which gets a result of its own.
 
-    found, is_empty = pb.ExecuteRequest().statements, True
+    A script with transaction control stays one string, so that it stops at its first error instead
+    of going on to COMMIT.
+    """
     try:
-        for one in split(body.decode()):
-            is_empty = False
-            if not leaves_out(one):
-                found.add(sql=one)
+        text = body.decode()
     except UnicodeDecodeError:
         raise _bad("the statements are not UTF-8") from None
-    if is_empty:
+    found = pb.ExecuteRequest().statements
+    for sql in lexer.split(text):
+        if rqlite_steps.control_of(sql) is not None:
+            return [pb.Statement(sql=text)]
+        found.add(sql=sql)
+    if not found:
         raise _bad(NO_STATEMENTS)
     return found
 
@@ -104,25 +107,48 @@ def _fill(statement: pb.Statement, said: Any) -> None:
         return
     if not isinstance(said, list) or not said or not isinstance(said[0], str):
         raise _bad(NO_STATEMENTS)
-    statement.sql, values = said[0], said[1:]
-    if not values:
+    statement.sql = said[0]
+    if len(said) == 1:
         return
-    parameters = statement.parameters.add()
-    named = values[0]
-    if len(values) == 1 and isinstance(named, dict):
-        for name, value in named.items():
-            _put(parameters.named[name.lstrip(":@$")], value)
-        return
-    add = parameters.positional.add
-    for value in values:
+    positional: list[Any] = []
+    named: dict[str, Any] = {}
+    for value in said[1:]:
         if isinstance(value, dict):
-            raise _bad("the values of a statement are a list or one object with names, not both")
+            named.update((name.lstrip(":@$"), one) for name, one in value.items())
+        else:
+            positional.append(value)
+    if positional and named:
+        positional, named = _in_order(said[0], positional, named), {}
+    parameters = statement.parameters.add()
+    for name, value in named.items():
+        _put(parameters.named[name], value)
+    add = parameters.positional.add
+    for value in positional:
         _put(add(), value)
+
+
+def _in_order(sql: str, positional: list[Any], named: Mapping[str, Any]) -> list[Any]:
+    """Merge named and positional values into the order of the placeholders of ``sql``."""
+    names = [name for part in lexer.split(sql) for name in rqlite_steps.placeholders(part)]
+    wanted = sum(name not in named for name in names)
+    if wanted != len(positional):
+        raise _bad(
+            f"a statement has {wanted} placeholders without a named value, "
+            f"but {len(positional)} positional values"
+        )
+    remaining = iter(positional)
+    return [
+        named[name] if name is not None and name in named else next(remaining) for name in names
+    ]
 
 
 def _put(message: pb.Value, value: Any) -> None:
     if isinstance(value, str):
-        message.text = value
+        blob = _HEX_BLOB.fullmatch(value) if "'" in value else None
+        if blob is None or len(blob[1]) % 2:
+            message.text = value
+        else:
+            message.blob = bytes.fromhex(blob[1])
     elif value is None:
         return
     elif isinstance(value, int) and value in INT64:

@@ -12,9 +12,27 @@ from dqlite_py.config import nearest
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.records import dataclass
+from dqlite_py.sql.keyspace import KEYSPACE
 
 DATABASE: Final = "main"  # of who names none
-COSTLY: Final = ("database", "transaction", "create", "foreign_keys")
+# These have nothing to change here. Statements run once, on the leader, so they are never parsed
+# and rewritten; a request is forwarded again whenever that is safe; uploads need no chunk size.
+_WITHOUT_EFFECT: Final = ("noparse", "norwrandom", "norwtime", "bypass", "retries", "chunk_kb")
+# `_` is how browsers' libraries defeat caches. Some clients send `level` and `timings` everywhere.
+_EVERYWHERE: Final = frozenset(
+    ("_", "pretty", "timeout", "redirect", "level", "timings", *_WITHOUT_EFFECT)
+)
+FOR_STATEMENTS: Final = _EVERYWHERE | {
+    *("database", "create", "foreign_keys", "transaction", "db_timeout", "queue", "wait"),
+    *("noleader", "freshness", "freshness_strict", "linearizable_timeout", "raft_index"),
+    *("associative", "blob_array", "qualify_columns", "errors"),
+}
+FOR_URL_QUERY: Final = FOR_STATEMENTS | {"q"}
+FOR_BACKUP: Final = _EVERYWHERE | {"database", "fmt", "vacuum", "compress", "tables", "noleader"}
+FOR_BOOT: Final = _EVERYWHERE | {"database", "create", "raft_index"}
+FOR_NODES: Final = _EVERYWHERE | {"nonvoters", "ver"}
+FOR_STATUS: Final = _EVERYWHERE | {"key"}
+_CHOICES: Final = {"fmt": ("binary", "sql", "delete"), "errors": ("v1", "v2"), "ver": ("1", "2")}
 # What changes neither how a single statement is run nor the form of an answer without rows.
 PLAIN: Final = frozenset(
     (
@@ -40,19 +58,21 @@ class Options:
     work_ms: int  # for statements together; 0: as long as the server allows
     timeout_s: float | None  # for the answer
     connection: pb.Connection  # what writers ask of theirs
+    linearizable_ms: int  # for confirming the leader before a read; 0: the server's own limit
     is_plain: bool  # for a single statement that writes
 
     @classmethod
     @lru_cache(maxsize=256)  # clients ask with a few
-    def of(cls, query: str) -> Options:
-        """Return what the query of a URL says; raise Refused for what it can not mean."""
+    def of(cls, query: str, supported: frozenset[str] = FOR_STATEMENTS) -> Options:
+        """Parse the query of a URL; raise Refused for a bad value or an unsupported name."""
         said: dict[str, str] = {}
         try:
             for name, value in parse_qsl(query, keep_blank_values=True, errors="strict"):
                 said.setdefault(name, value)
         except ValueError:
             raise Refused(Code.INVALID_ARGUMENT, "the URL's query is not UTF-8") from None
-        _refuse_slips(said)
+        _check_names(said, supported)
+        _check_values(said)
         consistency, staleness_ms = pb.LINEARIZABLE, _ms(said, "freshness")
         if said.get("level", "").lower() == "none":
             consistency = pb.BOUNDED if staleness_ms else pb.LOCAL
@@ -66,7 +86,8 @@ class Options:
             staleness_ms,
             _ms(said, "db_timeout"),
             timeout_ms / 1000 if timeout_ms else None,
-            pb.Connection(foreign_keys=keys),
+            pb.Connection(foreign_keys=keys, qualify_columns="qualify_columns" in on),
+            _ms(said, "linearizable_timeout"),
             said.keys() <= PLAIN,
         )
 
@@ -80,22 +101,39 @@ class Options:
         return self.said.get("database") or DATABASE
 
     @property
+    def errors(self) -> str:
+        """The only form of errors to send, v1 or v2; empty for both."""
+        return self.said.get("errors", "").lower()
+
+    @property
     def creates(self) -> bool:
         """Whether the database is made if there is none."""
         return self.database == DATABASE or self.has("create")
 
 
-def _refuse_slips(said: Mapping[str, str]) -> None:
-    """Refuse what only looks like a name that changes what is written, and where.
-
-    Other names are passed over, as rqlite does.
-    """
+def _check_names(said: Mapping[str, str], supported: frozenset[str]) -> None:
+    """Refuse every option that the path does not implement, although rqlite ignores those."""
     if "db" in said:
         raise Refused(Code.INVALID_ARGUMENT, "a database is named by database=NAME, not db")
     for name in said:
-        meant = None if name in COSTLY else nearest(name, COSTLY)
-        if meant:
-            raise Refused(Code.INVALID_ARGUMENT, f"{name} means nothing in the URL: write {meant}")
+        if name not in supported:
+            meant = nearest(name, sorted(supported))
+            remedy = f"write {meant}" if meant else "remove it from the URL"
+            text = f"the option {name!r} is not supported for this request: {remedy}"
+            raise Refused(Code.INVALID_ARGUMENT, text)
+
+
+def _check_values(said: Mapping[str, str]) -> None:
+    for name, choices in _CHOICES.items():
+        if said.get(name) and said[name].lower() not in choices:
+            raise Refused(Code.INVALID_ARGUMENT, f"{name} must be one of {', '.join(choices)}")
+    if not re.fullmatch(r"[+-]?\d+", said.get("retries", "0")):
+        raise Refused(Code.INVALID_ARGUMENT, "retries must be an integer")
+    if "freshness_strict" in said and "freshness" not in said:
+        raise Refused(Code.INVALID_ARGUMENT, "freshness_strict needs a limit: add freshness=1s")
+    if "raft_index" in said and said.get("database") == KEYSPACE:
+        text = f"raft_index is not supported for the database {KEYSPACE}: remove it from the URL"
+        raise Refused(Code.INVALID_ARGUMENT, text)
 
 
 def _ms(said: Mapping[str, str], name: str) -> int:

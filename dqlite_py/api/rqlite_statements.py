@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 import msgpack
@@ -20,6 +20,7 @@ from dqlite_py.http.grpc.service import Refused
 from dqlite_py.loop.aside import Aside
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import values
+from dqlite_py.sql.keyspace import KEYSPACE
 from dqlite_py.sqlite.change_log import is_switch
 from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.statements import FULL, TOO_LARGE, refusal_by_new
@@ -32,6 +33,9 @@ OF_ALL: Final = frozenset({FULL, TOO_LARGE})  # what SQLite may say of a request
 ONLY_READ: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})  # the first words
 # They may take no company.
 ALONE: Final = re.compile(rf"{BLANK}(?:pragma|vacuum)\b", re.IGNORECASE | re.DOTALL)
+_CHANGES_ROWS: Final = re.compile(
+    rf"{BLANK}(?:insert|replace|update|delete|with)\b", re.IGNORECASE | re.DOTALL
+)
 MAY_READ: Final = ONLY_READ | {"WITH", "PRAGMA"}
 ROWS_AT_ONCE: Final = 1000  # are written as JSON; others have the event loop between
 STATEMENTS_AT_ONCE: Final = 1000  # are looked at, likewise
@@ -57,7 +61,7 @@ async def write_one(
 
     If there is more to tell, return a ``run`` whose next call brings what has come of it.
     """
-    request = _request(said, options)
+    request = _request(said, options, options.connection)
     outcome: pb.ExecuteResponse | Refused
     try:
         outcome = await run(EXECUTE, request)
@@ -86,13 +90,13 @@ async def write_one(
 
 
 def _request(
-    said: Sequence[pb.Statement], options: Options, *, each: bool = False
+    said: Sequence[pb.Statement], options: Options, connection: pb.Connection, *, each: bool = False
 ) -> pb.ExecuteRequest:
     return pb.ExecuteRequest(
         database=options.database,
         statements=said,
         timeout_ms=options.work_ms,
-        connection=options.connection,
+        connection=connection,
         each=each and len(said) > 1,
     )
 
@@ -105,6 +109,17 @@ class Statements:
         self._aside = aside
         self._options = options
         self._results = results
+        # Carries last_insert_rowid() and changes() from each call of this request to the next.
+        self.connection = pb.Connection()
+        self.connection.CopyFrom(options.connection)
+
+    def count(self, statement: pb.Statement, result: pb.Result) -> None:
+        """Update the connection's counters after a statement has succeeded."""
+        connection = self.connection
+        connection.last_insert_rowid = result.last_insert_rowid
+        connection.total_changes += result.total_changes
+        if result.rows_affected or (not result.columns and _CHANGES_ROWS.match(statement.sql)):
+            connection.changes = result.rows_affected
 
     # --- writing ----------------------------------------------------------------------------
     async def write(self, said: Sequence[pb.Statement]) -> None:
@@ -120,9 +135,7 @@ class Statements:
         # Where a later one could mend a deferred foreign key, the leader looks after each at once.
         at, lot, each = 0, len(said), self._options.connection.foreign_keys
         while at < len(said):
-            part, began_s = said[at : at + lot], time.perf_counter()
-            alone = (number for number, one in enumerate(part) if ALONE.match(one.sql))
-            part = part[: max(1, next(alone, lot))]
+            part, began_s = _until_alone(said[at : at + lot]), time.perf_counter()
             response = await self._execute(part, each=each)
             each = True
             if not response.HasField("error"):
@@ -138,6 +151,24 @@ class Statements:
             else:
                 lot = failed
 
+    async def write_leading(self, leading: Sequence[pb.Statement]) -> pb.StatementError | None:
+        """Run statements that are not the last of their string, and so have no result.
+
+        Returns the first error. As in SQLite, the statements before it stay committed.
+        """
+        at, lot = 0, 1 if self._options.connection.foreign_keys else len(leading)
+        while at < len(leading):
+            part = _until_alone(leading[at : at + lot])
+            response = await self._execute(part, results=1)
+            error = response.error
+            if not response.HasField("error"):
+                at += len(part)
+            elif len(part) == 1 or (error.statement == 0 and error.code not in OF_ALL):
+                return error
+            else:
+                lot = min(error.statement or len(part), len(part) // 2)
+        return None
+
     async def write_together(self, said: Sequence[pb.Statement]) -> None:
         """Run statements in one transaction; the results end with the one that failed."""
         began_s = time.perf_counter()
@@ -150,16 +181,20 @@ class Statements:
         await self._results.fail(response.error, self._results.timed(began_s))
 
     async def _execute(
-        self, said: Sequence[pb.Statement], *, each: bool = False
+        self, said: Sequence[pb.Statement], *, each: bool = False, results: int | None = None
     ) -> pb.ExecuteResponse:
-        request, options = _request(said, self._options, each=each), self._options
-        self._results.writing = len(said)
+        """``results`` is how many results of the response depend on it; by default one each."""
+        request = _request(said, self._options, self.connection, each=each)
+        self._results.writing = results or len(said)
         response: pb.ExecuteResponse = await self._ask(EXECUTE, request)
         self._results.writing = 0
         if not response.HasField("error"):
             self._results.wrote = True
-        if options.has("queue"):
-            self._results.sequence_number = response.version or self._results.sequence_number
+        self._results.saw(response.version)
+        refused = {error.statement for error in response.refused}
+        for number, result in enumerate(response.results):
+            if number not in refused:
+                self.count(said[number], result)
         return response
 
     async def _tell(self, response: pb.ExecuteResponse, began_s: float) -> None:
@@ -168,21 +203,31 @@ class Statements:
         for number, result in enumerate(response.results):
             if refused and number in refused:
                 await self._results.fail(refused[number], timed)
-                continue
-            if result.columns:  # of RETURNING
-                rows = [[_value(one) for one in row.values] for row in result.rows]
-                await self._results.add_rows(result.columns, rows, timed)
-                continue
+            else:
+                await self.report(result, timed)
+
+    async def report(self, result: pb.Result, timed: Mapping[str, float]) -> None:
+        """Add the result of a statement that ran on the leader to the response."""
+        if result.packed_rows:
+            writer = await self._results.begin_rows(result.columns)
+            for packed in result.packed_rows:
+                await self._results.put(writer.rows(_unpacked(packed)))
+                await asyncio.sleep(0)
+            await self._results.put(writer.end(timed))
+        elif result.columns:  # of RETURNING
+            rows = [[_value(one) for one in row.values] for row in result.rows]
+            await self._results.add_rows(result.columns, rows, timed)
+        else:
             fields: dict[str, Any] = {}
             if result.last_insert_rowid:
                 fields["last_insert_id"] = result.last_insert_rowid
             if result.rows_affected:
                 fields["rows_affected"] = result.rows_affected
-            await self._results.add(fields | timed)
+            await self._results.add({**fields, **timed})
 
     async def read_and_write_together(self, said: Sequence[pb.Statement]) -> None:
         """Run statements of both kinds in one transaction."""
-        if all(first_word(one) in ONLY_READ for one in said):  # who may not write may do this
+        if all(first_word(one.sql) in ONLY_READ for one in said):  # who may not write may do this
             await self.read_together(said)
         else:
             await self.write_together(said)
@@ -193,7 +238,7 @@ class Statements:
         for at, one in enumerate(said):
             if at % STATEMENTS_AT_ONCE == 0:
                 await asyncio.sleep(0)
-            if first_word(one) in MAY_READ and not is_switch(one.sql):
+            if first_word(one.sql) in MAY_READ and not is_switch(one.sql):
                 await self.write(writes)
                 writes = []
                 if await self.read(one, may_write=True):
@@ -212,6 +257,7 @@ class Statements:
         began_s = time.perf_counter()
         request = self._query(statement)
         found: pb.QueryResponse = await self._ask(READ, request)
+        self._results.saw(found.version)
         if found.unfinished:
             rows = _Rows(self._results)
             try:
@@ -242,16 +288,26 @@ class Statements:
     async def read_together(self, said: Sequence[pb.Statement]) -> None:
         """Run statements that read on one state of the database."""
         began_s = time.perf_counter()
-        request = self._query(said[0])
-        request.more.extend(said[1:])
-        first: pb.QueryResponse = await self._ask(READ, request)
-        if first.unfinished:  # etcd's keys, of which each query sees its own revision
+        for found in await self.snapshot(said):
+            await self.report_read(found, began_s)
+
+    async def snapshot(self, said: Iterable[pb.Statement]) -> list[pb.QueryResponse]:
+        """Return the responses to queries that all see one state of the database."""
+        if self._options.database == KEYSPACE:  # each query sees its own revision
             raise Refused(Code.INVALID_ARGUMENT, NO_TRANSACTION)
-        for found in (first, *first.more):
-            if found.HasField("error"):
-                await self._refused(found.error, began_s, may_write=False)
-            else:
-                await self._add(found, began_s)
+        # With `more`, Read waits for slow queries; so even a single query goes there.
+        request = self._query(pb.Statement(sql="SELECT 1"))
+        request.more.extend(said)
+        first: pb.QueryResponse = await self._ask(READ, request)
+        self._results.saw(first.version)
+        return list(first.more)
+
+    async def report_read(self, found: pb.QueryResponse, began_s: float) -> None:
+        """Add the rows or the error of a query to the response."""
+        if found.HasField("error"):
+            await self._refused(found.error, began_s, may_write=False)
+        else:
+            await self._add(found, began_s)
 
     def _query(self, statement: pb.Statement) -> pb.QueryRequest:
         options = self._options
@@ -262,6 +318,7 @@ class Statements:
             max_staleness_ms=options.staleness_ms,
             timeout_ms=options.work_ms,
             packs_rows=True,
+            connection=self.connection,
         )
 
     async def _add(self, found: pb.QueryResponse, began_s: float) -> None:
@@ -282,24 +339,38 @@ class Statements:
         try:
             return await self._run(path, request)
         except Refused as refused:
-            if not isinstance(refused.__cause__, DatabaseNotFound):
-                raise
-            if not self._options.creates:
-                raise Refused(refused.code, MISSING) from refused.__cause__
-        if (answer := await self._aside.run(_in_vain, request)) is not None:
+            require_creatable(refused, self._options)
+        if (answer := await self._aside.run(in_vain, request)) is not None:
             return answer
-        name = self._options.database
-        try:
-            made = pb.CreateDatabaseRequest(name=name, if_absent=True)
-            await self._run(SQL + "CreateDatabase", made)
-        except Refused as refused:
-            if refused.code is Code.PERMISSION_DENIED:
-                raise Refused(refused.code, NOT_MADE.format(name)) from refused.__cause__
-            raise
+        await create_database(self._run, self._options.database)
         return await self._run(path, request)
 
 
-def _in_vain(
+def require_creatable(refused: Refused, options: Options) -> None:
+    """Raise Refused unless the call failed for a missing database that the request may create."""
+    if not isinstance(refused.__cause__, DatabaseNotFound):
+        raise refused
+    if not options.creates:
+        raise Refused(refused.code, MISSING) from refused.__cause__
+
+
+async def create_database(run: Run, name: str) -> None:
+    """Create a database unless it exists; raises Refused."""
+    try:
+        await run(SQL + "CreateDatabase", pb.CreateDatabaseRequest(name=name, if_absent=True))
+    except Refused as refused:
+        if refused.code is Code.PERMISSION_DENIED:
+            raise Refused(refused.code, NOT_MADE.format(name)) from refused.__cause__
+        raise
+
+
+def _until_alone(said: Sequence[pb.Statement]) -> Sequence[pb.Statement]:
+    """Return the leading statements that can share a call: at least one."""
+    alone = (number for number, one in enumerate(said) if ALONE.match(one.sql))
+    return said[: max(1, next(alone, len(said)))]
+
+
+def in_vain(
     request: pb.ExecuteRequest | pb.QueryRequest,
 ) -> pb.ExecuteResponse | pb.QueryResponse | None:
     """(thread) Return a new database's answer to the request if it would be a refusal."""
@@ -344,6 +415,7 @@ class _Rows:
             if piece.HasField("error"):
                 self.error = piece.error
                 return
+            self._results.saw(piece.version)
             self._writer = await self._results.begin_rows(piece.columns)
         if piece.packed_rows:
             rows = _unpacked(piece.packed_rows)
@@ -365,9 +437,9 @@ def _unpacked(rows: bytes) -> tuple[tuple[Any, ...], ...]:
     return found
 
 
-def first_word(statement: pb.Statement) -> str:
+def first_word(sql: str) -> str:
     """Return the first word of a statement in capitals."""
-    first = next(lexer.tokens(statement.sql), None)
+    first = next(lexer.tokens(sql), None)
     return "" if first is None else first.group().upper()
 
 

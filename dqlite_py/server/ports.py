@@ -23,6 +23,7 @@ from dqlite_py.errors import StartRefused
 from dqlite_py.http.web import BodyUnusable, WebHandler, WebRequest, WebResponse
 from dqlite_py.kv.machine import EtcdMachine
 from dqlite_py.metrics.registry import CONTENT_TYPE, Metrics
+from dqlite_py.replica.export import EXPORT_DIRECTORY
 from dqlite_py.replica.replica import Replica
 from dqlite_py.server.services import Services
 from dqlite_py.server.tls import Security
@@ -31,21 +32,40 @@ from dqlite_py.status.site import Parts, StatusSite
 log = logging.getLogger(__name__)
 
 REPLACED = "{0} can not be loaded: restart this server if its program was upgraded"
+RQLITE_PATHS = frozenset(  # besides those below /db/
+    (
+        "/status",
+        "/nodes",
+        "/leader",
+        "/boot",
+        "/snapshot",
+        "/reap",
+        "/remove",
+        "/promote",
+        "/demote",
+    )
+)
 
 
 class SqlPages(PathHandler):
     """SQL over HTTP. It is built for the first request: most servers have none."""
 
     def __init__(
-        self, routes: Mapping[str, Route], calls: Calls, callers: WebCallers, most_bytes: int
+        self,
+        routes: Mapping[str, Route],
+        calls: Calls,
+        callers: WebCallers,
+        most_bytes: int,
+        scratch_directory: str = EXPORT_DIRECTORY,
     ) -> None:
+        self._scratch_directory = scratch_directory
         self._parts = routes, calls, callers
         self._most_message_bytes = most_bytes
         self._pages: WebHandler | None = None
 
     def serves(self, path: str) -> bool:
         """Tell whether ``path`` is one of rqlite's."""
-        return path.startswith("/db/") or path in {"/status", "/nodes", "/leader"}
+        return path.startswith("/db/") or path in RQLITE_PATHS
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
         """Answer one request; raise BodyUnusable if the program was replaced meanwhile."""
@@ -60,6 +80,7 @@ class SqlPages(PathHandler):
             self._pages = SqlOverHttp(
                 *self._parts,
                 most_message_bytes=self._most_message_bytes,
+                scratch_directory=self._scratch_directory,
                 more={changes.PATH: changes.ChangesPage(*self._parts)},
             )
         await self._pages(request, response)
@@ -132,7 +153,8 @@ class Ports:
         self._metrics = HttpServer(metrics, _call_failed, reuse_port=serving.reuse_port)
         most_bytes = self._config.limits.max_request_bytes + REQUEST_OVERHEAD_BYTES
         gateway = Gateway(self._routes, self._calls, most_message_bytes=most_bytes)
-        sql = SqlPages(self._routes, self._calls, callers, most_bytes)
+        scratch = f"{self._config.member.data_dir}/{EXPORT_DIRECTORY}"  # emptied at every start
+        sql = SqlPages(self._routes, self._calls, callers, most_bytes, scratch)
         web = WebApp(
             table,
             gateway if serving.json_gateway else None,

@@ -59,3 +59,16 @@ def ask(endpoint: str, path: str, said: Any = None, **headers: str) -> Answer:
             return Answer(answer.status, _headers(answer.headers), answer.read().decode())
     except urllib.error.HTTPError as refused:
         return Answer(refused.code, _headers(refused.headers), refused.read().decode())
+
+
+def download(endpoint: str, path: str) -> bytes:
+    """GET a body that is no text."""
+    with OPENER.open(f"http://{endpoint}{path}", timeout=TIMEOUT_S) as answer:
+        return bytes(answer.read())
+
+
+def rows(endpoint: str, database: str, sql: str) -> list[list[Any]]:
+    """Return the rows of a query that must succeed."""
+    (result,) = ask(endpoint, f"/db/query?database={database}", [sql]).results
+    assert "error" not in result, result
+    return list(result.get("values", []))

@@ -53,6 +53,22 @@ def test_a_statement_may_have_names() -> None:
     }
 
 
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        *(("x'00ff'", b"\0\xff"), ("X'DEADbeef'", b"\xde\xad\xbe\xef"), ("x''", b"")),
+        (" x'01'\n", b"\1"),
+        *((text, text) for text in ("x'1'", "x'zz'", "x'00 ff'", 'x"00"', "x'00", "ax'00'", "x'")),
+    ],
+)
+def test_a_blob_literal_among_the_values_is_a_blob(text: str, value: str | bytes) -> None:
+    assert values(text) == [value]
+    (named,) = statements(json.dumps([["SELECT :v", {"v": text}]]).encode())
+    assert named.parameters[0].named["v"].WhichOneof("kind") == (
+        "blob" if isinstance(value, bytes) else "text"
+    )
+
+
 def test_a_body_of_sql_is_a_script() -> None:
     body = b"CREATE TABLE t(a); -- one\nINSERT INTO t VALUES(';');"
     found = [one.sql for one in statements(body)]
@@ -64,7 +80,7 @@ def test_a_body_of_sql_is_a_script() -> None:
     [
         *(b"", b"[]", b"{}", b"[1]", b"[[]]", b"[[1]]", b'"SELECT 1"', b"[", b"[NaN]"),
         *(b'[["SELECT ?", NaN]]', b'[["SELECT ?", {"a": {}}]]', b'[["SELECT ?", [256]]]'),
-        *(b'[["SELECT ?", ["a"]]]', b'[["SELECT ?", {"a": 1}, 2]]', b'["\\ud800"]', b"\xff"),
+        *(b'[["SELECT ?", ["a"]]]', b'[["SELECT ?", {"a": 1}, 2, 3]]', b'["\\ud800"]', b"\xff"),
         *(b"[" * 100_000, b'[["SELECT ?", 1' + b"0" * 400 + b"]]", b"-- a comment"),
     ],
 )

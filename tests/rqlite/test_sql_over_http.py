@@ -127,11 +127,11 @@ def test_statements_that_fail_hold_up_no_other(server: str) -> None:
 
 
 def test_each_error_is_that_of_its_own_statement(server: str) -> None:
-    insert, several = "INSERT INTO mark VALUES (1)", "SELECT 1; SELECT 2"
+    insert, several = "INSERT INTO mark VALUES (1)", "SELECT 1; SELECT b"
     ask(server, "/db/execute", ["CREATE TABLE mark(a)"])
     done = ask(server, "/db/execute", [insert, "bad", several, "nonsense", insert]).results
     said = [one.get("error", "")[:18] for one in done]
-    assert said == ["", 'near "bad": syntax', "more than one stat", 'near "nonsense": s', ""]
+    assert said == ["", 'near "bad": syntax', "no such column: b", 'near "nonsense": s', ""]
 
 
 def test_no_later_statement_mends_a_foreign_key(server: str) -> None:
@@ -154,7 +154,7 @@ def test_a_statement_that_is_refused_takes_back_no_other(server: str) -> None:
         "INSERT INTO few VALUES (2)",
         "INSERT OR ABORT INTO few VALUES (3), (4), (1)",
         "INSERT INTO few VALUES (5) RETURNING zeroblob(3000000)",
-        "INSERT INTO few VALUES (6); SELECT 1",
+        "INSERT INTO few VALUES (9); INSERT INTO few VALUES (6)",
         "INSERT INTO few VALUES (7)",
     ]
     done = ask(server, "/db/execute", said).results
@@ -269,8 +269,6 @@ def test_a_dump_goes_in_and_a_file_comes_out(server: str, tmp_path: Path) -> Non
         (tmp_path / "copy.db").write_bytes(answer.read())
     with closing(sqlite3.connect(tmp_path / "copy.db")) as copy:
         assert copy.execute("SELECT * FROM note").fetchall() == [("a;b",)]
-    assert "restore" in ask(server, "/db/load", b"SQLite format 3\0").error
-    assert ".dump" in ask(server, "/db/backup?fmt=sql").error
 
 
 def test_clients_find_the_leader(server: str) -> None:
@@ -314,6 +312,9 @@ def test_what_can_not_be_served_is_told_in_one_line(
 
 
 def test_slips_are_told_with_what_to_write(server: str) -> None:
+    assert ask(server, "/readyz?timeout=soon").status == 400
+    assert ask(server, "/readyz?sync&timeout=30s").status == 200
+    assert "leader move" in ask(server, "/leader", b"").error
     assert "array of statements" in ask(server, "/db/execute", b"").error
     (missing, _) = ask(server, "/db/execute", ["SELECT ?", "SELECT 1"]).results
     assert '[["SELECT ?", 1]]' in missing["error"]
@@ -366,6 +367,12 @@ def test_users_have_their_rights(server: str, capsys: pytest.CaptureFixture[str]
                 assert ask(server, path, insert, Authorization=alice).status == 403
                 assert ask(server, path, insert).status == 401
                 assert ask(server, path, insert, Authorization=root).results
+            script = ["BEGIN", "INSERT INTO secret VALUES (1)", "ROLLBACK"]
+            for path, body in (("/db/request", script), ("/db/load", b"SELECT 1"), ("/boot", b"")):
+                assert ask(server, path, body, Authorization=alice).status == 403
+                assert ask(server, path, body).status == 401
+            script[1] = "SELECT * FROM secret"
+            assert "error" not in ask(server, "/db/request", script, Authorization=alice).text
             reads = ["SELECT * FROM secret", "SELECT 1"]
             assert ask(server, "/db/request?transaction", reads, Authorization=alice).results
             assert query(server, "SELECT 1", "database=shop", Authorization=alice).status == 403

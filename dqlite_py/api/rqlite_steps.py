@@ -1,0 +1,187 @@
+"""Splits the strings of a request into single statements, and recognizes transaction control.
+
+A client sends an array of strings and gets one result for each. A string may hold several
+statements, called steps here; its result is that of the last step, or the first error.
+"""
+
+from __future__ import annotations
+
+import re
+import string
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Final, Literal, NamedTuple
+
+from dqlite_py import lexer
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sqlite.columns import BLANK
+from dqlite_py.sqlite.statements import ERROR
+
+Verb = Literal["BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "ROLLBACK TO"]
+
+RANGE: Final = 25  # SQLITE_RANGE
+NESTED_BEGIN: Final = "cannot start a transaction within a transaction"  # SQLite's text
+_VARIABLES_MAX: Final = 32766  # SQLite's limit
+_CONTROL_WORDS_MAX: Final = 8
+_MAY_CONTROL: Final = re.compile(
+    rf"{BLANK}(?:begin|commit|end|rollback|savepoint|release)\b", re.IGNORECASE | re.DOTALL
+)
+# To SQLite, a dollar sign and every character beyond ASCII are parts of a word.
+_WORD: Final = r"[\w$\x80-\U0010ffff]"
+# The grammar applies to a statement's tokens, joined by NUL.
+_NAME: Final = rf"""(?:(?![0-9$]){_WORD}+|"[^\0]*"|'[^\0]*'|`[^\0]*`|\[[^\0]*\])"""
+_TRANSACTION: Final = rf"(?:\0transaction(?:\0(?!to\b){_NAME})?)?"
+_SYNTAX: Final[dict[Verb, str]] = {
+    "BEGIN": rf"begin(?:\0(?:deferred|immediate|exclusive))?{_TRANSACTION}()",
+    "COMMIT": rf"(?:commit|end){_TRANSACTION}()",
+    "ROLLBACK": rf"rollback{_TRANSACTION}()",
+    "SAVEPOINT": rf"savepoint\0({_NAME})",
+    "RELEASE": rf"release(?:\0savepoint)?\0({_NAME})",
+    "ROLLBACK TO": rf"rollback{_TRANSACTION}\0to(?:\0savepoint)?\0({_NAME})",
+}
+_GRAMMAR: Final = {verb: re.compile(syntax, re.IGNORECASE) for verb, syntax in _SYNTAX.items()}
+_TOKEN: Final = re.compile(
+    rf"(?P<numbered>\?\d*)|(?P<named>[:@$]{_WORD}+)|(?![\s\ufeff]){_WORD}+|{lexer.TOKEN.pattern}",
+    re.DOTALL,
+)
+_ASCII_LOWER: Final = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
+
+
+class Control(NamedTuple):
+    """A statement that begins or ends a transaction or a savepoint."""
+
+    verb: Verb
+    savepoint: str  # without quotes; empty if the statement names none
+
+
+class Step(NamedTuple):
+    """One statement of a string."""
+
+    sql: str
+    is_last: bool  # of its string
+    parameters: Sequence[pb.Parameters] = ()
+    control: Control | None = None
+    error: pb.StatementError | None = None  # if set, the step fails with it instead of running
+
+    def statement(self) -> pb.Statement:
+        """Return the step as a message."""
+        return pb.Statement(sql=self.sql, parameters=self.parameters)
+
+
+def statement_error(message: str, code: int = ERROR) -> pb.StatementError:
+    """Return an error in the form of SQLite's."""
+    return pb.StatementError(code=code, message=message, offset=-1)
+
+
+def control_of(sql: str) -> Control | None:
+    """Parse transaction control. Returns None for other statements and for syntax errors."""
+    if not _MAY_CONTROL.match(sql):
+        return None
+    tokens = (token.group() for token in _TOKEN.finditer(sql))
+    words = (token for token in tokens if not lexer.is_blank(token))
+    text = "\0".join(islice(words, _CONTROL_WORDS_MAX)).removesuffix("\0;")
+    for verb, grammar in _GRAMMAR.items():
+        if parsed := grammar.fullmatch(text):
+            return Control(verb, _unquoted(parsed[1]))
+    return None
+
+
+def _unquoted(name: str) -> str:
+    if name.startswith(("'", '"', "`")):
+        return name[1:-1].replace(name[0] * 2, name[0])
+    return name[1:-1] if name.startswith("[") else name
+
+
+def placeholders(sql: str) -> list[str | None]:
+    """Return a statement's parameters in the order in which SQLite numbers them.
+
+    A named one appears as its name without the first character, any other as None.
+    """
+    names: list[str | None] = []
+    seen: set[str] = set()
+    for token in _TOKEN.finditer(sql):
+        text = token.group()
+        if text == "?":
+            names.append(None)
+        elif token.lastgroup == "numbered":
+            number = int(text[1:].lstrip("0")[:6] or 0)
+            names.extend([None] * (min(number, _VARIABLES_MAX) - len(names)))
+        elif token.lastgroup == "named" and text not in seen:
+            seen.add(text)
+            names.append(text[1:])
+    return names
+
+
+def is_script(strings: Iterable[pb.Statement]) -> bool:
+    """Return whether any string holds transaction control or is more than a single statement."""
+    for one in strings:
+        sql = one.sql
+        if _MAY_CONTROL.match(sql):
+            return True
+        if ";" in sql and (end := lexer.statement_end(sql)) and not lexer.is_empty(sql[end:]):
+            return True
+    return False
+
+
+def steps(strings: Iterable[pb.Statement]) -> Iterator[Step]:
+    """Yield the steps of all strings: at least one for each."""
+    for one in strings:
+        parts = list(lexer.split(one.sql)) or [""]
+        given = one.parameters[0] if one.parameters else pb.Parameters()
+        if given.positional and (len(parts) > 1 or control_of(parts[0])):
+            yield from _with_shared_values(parts, given.positional)
+            continue
+        for number, sql in enumerate(parts, 1):
+            parameters: Sequence[pb.Parameters] = one.parameters
+            if given.named and len(parts) > 1:
+                names = given.named.keys() & placeholders(sql)
+                named = {name: given.named[name] for name in names if name is not None}
+                parameters = [pb.Parameters(named=named)]
+            yield Step(sql, number == len(parts), parameters, control_of(sql))
+
+
+def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterator[Step]:
+    """Give each statement as many of the positional values as it has placeholders."""
+    counts = [len(placeholders(sql)) for sql in parts]
+    if sum(counts) != len(values):
+        message = f"parameters do not fit: {sum(counts)} placeholders, but {len(values)} values"
+        yield Step("", is_last=True, error=statement_error(message, RANGE))
+        return
+    remaining = iter(values)
+    for number, (sql, count) in enumerate(zip(parts, counts, strict=True), 1):
+        parameters = [pb.Parameters(positional=islice(remaining, count))] if count else []
+        yield Step(sql, number == len(parts), parameters, control_of(sql))
+
+
+class Nesting:
+    """The open transaction and savepoints of one request, by SQLite's rules."""
+
+    def __init__(self) -> None:
+        self._began = False  # with BEGIN, not with a savepoint
+        self._savepoints: list[str] = []
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a transaction is open."""
+        return self._began or bool(self._savepoints)
+
+    def apply(self, control: Control) -> pb.StatementError | None:
+        """Follow a control statement, or return SQLite's error for it and change nothing."""
+        verb, name = control.verb, control.savepoint.translate(_ASCII_LOWER)
+        if verb == "BEGIN":
+            if self.is_open:
+                return statement_error(NESTED_BEGIN)
+            self._began = True
+        elif verb in {"COMMIT", "ROLLBACK"}:
+            if not self.is_open:
+                return statement_error(f"cannot {verb.lower()} - no transaction is active")
+            self._began, self._savepoints = False, []
+        elif verb == "SAVEPOINT":
+            self._savepoints.append(name)
+        else:
+            depths = reversed(range(len(self._savepoints)))
+            depth = next((depth for depth in depths if self._savepoints[depth] == name), None)
+            if depth is None:
+                return statement_error(f"no such savepoint: {control.savepoint}")
+            del self._savepoints[depth + (verb == "ROLLBACK TO") :]
+        return None

@@ -1,0 +1,68 @@
+"""A bidirectional call of the route table, used as a sequence of requests and responses."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+from dqlite_py.api.rqlite_statements import Run
+from dqlite_py.http.grpc.service import Code, Refused
+
+ENDED_EARLY: Final = "the server ended the call early, and nothing was committed: retry"
+
+
+class Stream:
+    """The client's end of a call that sends one response for each request."""
+
+    def __init__(self) -> None:
+        self._requests: asyncio.Queue[Any] = asyncio.Queue(1)  # None ends the call
+        self._responses: asyncio.Queue[Any] = asyncio.Queue(2)  # a response and the final status
+        self._is_waiting = False
+
+    async def exchange(self, request: Any) -> Any:
+        """Send a request and return its response. Raises Refused if the call has ended."""
+        self._is_waiting = True
+        self._requests.put_nowait(request)
+        response = await self._responses.get()
+        if isinstance(response, Refused):
+            raise response
+        self._is_waiting = False
+        return response
+
+    async def serve(self, run: Run, path: str) -> None:
+        """Run the call's handler until it returns."""
+
+        async def requests() -> AsyncIterator[Any]:
+            while (request := await self._requests.get()) is not None:
+                yield request
+
+        try:
+            await run(path, requests(), self._responses.put)
+        except Refused as refused:
+            self._responses.put_nowait(refused)
+        else:
+            self._responses.put_nowait(Refused(Code.UNAVAILABLE, ENDED_EARLY))
+
+    def close(self, handler: asyncio.Task[None]) -> None:
+        """End the call. The handler rolls back whatever it has not committed."""
+        if self._is_waiting:
+            handler.cancel()
+        else:
+            self._requests.put_nowait(None)
+
+
+@asynccontextmanager
+async def opened(run: Run, path: str) -> AsyncIterator[Stream]:
+    """Start a call, and end it when the block is left."""
+    stream, failure = Stream(), None
+    async with asyncio.TaskGroup() as tasks:
+        handler = tasks.create_task(stream.serve(run, path))
+        try:
+            yield stream
+        except Exception as error:  # raised below, without an ExceptionGroup
+            failure = error
+        stream.close(handler)
+    if failure is not None:
+        raise failure
