@@ -19,10 +19,9 @@ from typing import Any
 from tests.docs.pages import Typist, member_command
 from tests.kit.machines import Machine, Machines
 from tests.kit.processes import eventually
-from tests.kit.toolchains import NotBuilt, cache
+from tests.kit.toolchains import conda_programs
 
 VERSION = "1.34.3"
-INSTALL_TIMEOUT_S = 600.0
 TIMEOUT_S = 600.0
 STORE = (
     "--etcd-servers=http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379"
@@ -66,17 +65,7 @@ def programs(*, build: bool) -> Path:
     """
     if found := shutil.which("kube-apiserver"):
         return Path(found).parent
-    folder = cache() / f"kubernetes-server-{VERSION}"
-    if not folder.exists():
-        micromamba = shutil.which("micromamba")
-        if not build or micromamba is None:
-            raise NotBuilt("kube-apiserver is not on the path; with --long micromamba installs it")
-        what = ["-c", "conda-forge", f"kubernetes-server={VERSION}"]
-        command = [micromamba, "create", "--yes", "--quiet", "--prefix", str(folder), *what]
-        if subprocess.run(command, timeout=INSTALL_TIMEOUT_S, check=False).returncode:
-            shutil.rmtree(folder, ignore_errors=True)
-            raise NotBuilt("micromamba could not install kubernetes-server")
-    return folder / "bin"
+    return conda_programs("kubernetes-server", VERSION, build=build)
 
 
 class ControlPlane:

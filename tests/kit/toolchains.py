@@ -77,6 +77,24 @@ def npm_packages(sources: str) -> Path:
     return _installed(sources, "npm", "", command)
 
 
+def conda_programs(package: str, version: str, *, build: bool) -> Path:
+    """Return the folder with the programs of a package from conda-forge.
+
+    Raises NotBuilt when they are not in the cache, and may not or cannot be installed.
+    """
+    folder = cache() / f"{package}-{version}"
+    if not folder.exists():
+        micromamba = shutil.which("micromamba")
+        if not build or micromamba is None:
+            raise NotBuilt(f"{package} is not installed; with --long, micromamba installs it")
+        what = ["-c", "conda-forge", f"{package}={version}"]
+        command = [micromamba, "create", "--yes", "--quiet", "--prefix", str(folder), *what]
+        if subprocess.run(command, timeout=BUILD_TIMEOUT_S, check=False).returncode:
+            shutil.rmtree(folder, ignore_errors=True)
+            raise NotBuilt(f"micromamba could not install {package}")
+    return folder / "bin"
+
+
 def debian_program(name: str, package: str) -> str:
     """Return the path of a program of a Debian package; raise NotBuilt when it is missing."""
     found = shutil.which(name)

@@ -1,0 +1,5 @@
+module dqlite-py/migrate
+
+go 1.26.0
+
+require github.com/golang-migrate/migrate/v4 v4.20.1
