@@ -331,7 +331,7 @@ def dump(shell: Shell, *tables: str) -> None:
 def restore(shell: Shell, path: str) -> None:
     """Replace the database by a file of SQLite, wholly or not at all."""
     with open(path, "rb") as file:
-        if file.read(len(SQLITE)) != SQLITE:
+        if file.read(len(SQLITE)) not in (SQLITE, b""):  # to SQLite an empty file is a database
             raise click.ClickException(f"{path}: not a database of SQLite; .read runs SQL")
     if shell.paged and any(shell.connection.execute(TABLES, ("%",))):
         click.confirm(f"Replace all that is in {shell.database}?", abort=True, err=True)

@@ -140,6 +140,7 @@ class _Attempts:
         self._path = path
         self._progress = progress
         self._reported_bytes = 0
+        self._interruptions = servers.interruptions
         self.may_have_committed = False
 
     async def run(self) -> int:
@@ -189,6 +190,8 @@ class _Attempts:
         if received_bytes > self._reported_bytes:  # a repeated upload does not count twice
             self._reported_bytes = received_bytes
             self._progress(received_bytes)
+        if self._servers.interruptions != self._interruptions:
+            raise exceptions.interrupted()
 
 
 async def _receive(stream: Stream) -> Any:

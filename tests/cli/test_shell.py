@@ -358,21 +358,23 @@ def test_a_file_of_sqlite_replaces_a_database_or_changes_nothing(
     assert sql(service, database, "-c", ".tables").stdout.split() == ["child", "names", "parent"]
     typed = "INSERT INTO parent (name) VALUES ('eve') RETURNING id; PRAGMA user_version;"
     assert sql(service, database, "-m", "csv", typed=typed).stdout == "id\n10\nuser_version\n12\n"
-    before = sql(service, database, "-c", ".dump").stdout
-    assert before.startswith("PRAGMA foreign_keys=OFF;\n")
     with sqlite3.connect(path) as old:
         old.executescript("""
             PRAGMA ignore_check_constraints = ON;
             CREATE TABLE zero (a CHECK (a = 0)); INSERT INTO zero VALUES (1);
         """)
     old.close()
-    refused = sql(service, database, "-c", f'.restore "{path}"')
-    assert "CHECK constraint failed" in refused.stderr
-    assert sql(service, database, "-c", ".dump").stdout == before
+    assert sql(service, database, "-c", f'.restore "{path}"').stderr == ""
+    assert sql(service, database, "-m", "csv", "-c", "SELECT a FROM zero").stdout == "a\n1\n"
+    before = sql(service, database, "-c", ".dump").stdout
+    assert before.startswith("PRAGMA foreign_keys=OFF;\n")
     path.write_bytes(path.read_bytes()[:5000])
     assert "it can not be read" in sql(service, database, "-c", f'.restore "{path}"').stderr
     path.write_text("no database")
     assert "not a database of SQLite" in sql(service, database, "-c", f'.restore "{path}"').stderr
+    assert sql(service, database, "-c", ".dump").stdout == before
+    path.write_bytes(b"")
+    assert sql(service, database, "-c", f'.restore "{path}"', "-c", ".tables").stdout == ""
 
 
 def test_csv_is_imported_into_a_table(service: FakeSql, database: str, tmp_path: Path) -> None:
@@ -440,8 +442,13 @@ def test_a_database_where_text_is_meant_is_told(
     with sqlite3.connect(path) as old:
         old.execute("CREATE VIRTUAL TABLE words USING fts5(text)")
     script = tmp_path / "old.sql"
-    script.write_text("\n".join(old.iterdump()))
     old.close()
+    # How sqlite3 dumps a virtual table; iterdump() of Python 3.11.2 writes another, invalid form.
+    script.write_text(
+        "PRAGMA writable_schema=ON;\n"
+        "INSERT INTO sqlite_master(type, name, tbl_name, rootpage, sql) "
+        "VALUES('table', 'words', 'words', 0, 'CREATE VIRTUAL TABLE words USING fts5(text)');\n"
+    )
     for command in (f".read {path}", f".import {path} fresh", f".read {script}"):
         refused = sql(service, database, "-c", command)
         assert (refused.returncode, ".restore FILE" in refused.stderr) == (1, True)
