@@ -14,6 +14,7 @@ import dqlite_py
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.pb.auth_pb2 import Permission
 from jepsen.nodes import released
+from tests.embedded.test_embedded import node
 from tests.kit.processes import Cluster
 from tests.kit.released import TODAYS, exchange, released_server
 from tests.kit.users import UserClient, add_user, found, grant, grant_role
@@ -126,7 +127,7 @@ def test_a_restore_needs_permission_to_write(tmp_path: Path) -> None:
 
 def test_an_embedded_node_restores_a_file(tmp_path: Path) -> None:
     file_of(tmp_path / "file.db", LARGE)
-    with NODE as node, closing(node.connect("app")) as connection:
+    with node(tmp_path) as member, closing(member.connect("app", create=True)) as connection:
         connection.restore(tmp_path / "file.db")
         assert connection.execute(LENGTH).fetchall() == [(6_000_000,)]
 
