@@ -38,10 +38,10 @@ class Moved(Nemesis):
 
 
 class RollingUpgrade(Nemesis):
-    """Begins with members of the released version; each start is of the other version."""
+    """Begins with members of the first release; each start is of the other version."""
 
     name = "upgrade"
-    needs = Needs(released=True)
+    needs = Needs(released=released.FIRST)
 
     def start(self) -> Any:
         node = self.random.choice(self.cluster.nodes)
@@ -49,7 +49,7 @@ class RollingUpgrade(Nemesis):
             node.kill()
         else:
             node.terminate()
-        return {node.name: exchange(node)}
+        return {node.name: exchange(node, self.needs.released)}
 
     def stop(self) -> Any:
         down = [node for node in self.cluster.nodes if not node.running]
@@ -58,10 +58,17 @@ class RollingUpgrade(Nemesis):
         return names(down)
 
 
-def exchange(node: NodeProcess) -> str:
+class RollingUpgradeFromSecond(RollingUpgrade):
+    """The same as ``upgrade``, between the second release and the checkout."""
+
+    name = "upgrade-second"
+    needs = Needs(released=released.SECOND)
+
+
+def exchange(node: NodeProcess, commit: str) -> str:
     """Let the next start of a member be of the other version; return which."""
     if node.environment.pop("PYTHONPATH", None) is not None:
         node.environment.pop("PYTHONSAFEPATH")
         return "upgraded"
-    node.environment.update(released.environment())
+    node.environment.update(released.environment(commit))
     return "taken back"

@@ -37,7 +37,7 @@ class Needs:
     packets: bool = False
     certificates: bool = False
     snapshot_count: int | None = None
-    released: bool = False  # members begin as the released version
+    released: str = ""  # the commit of the release as which members begin, if any
     loses_writes: bool = False  # as an operator accepts who has lost most members
 
     def joined(self, other: Needs) -> Needs:
@@ -70,7 +70,7 @@ def missing(needs: Needs, product: Product, *, can_lose_packets: bool, secure: b
         if product.name != "dqlite":
             return f"there is no released version of {product.name} here"
         try:
-            released.source()
+            released.source(needs.released)
         except released.NotInClone as reason:
             return str(reason)
     sources = [DISK_SOURCE] * needs.disk_shim + [CLOCK_SOURCE] * needs.clock_shim
@@ -97,7 +97,7 @@ class Equipment:
         """Prepare a member before its first start."""
         node.login = self.login
         if self.needs.released:
-            node.environment.update(released.environment())
+            node.environment.update(released.environment(self.needs.released))
         if self.certificates is not None:
             node.address = replace(node.address, secure=True)
             node.flags = self.certificates.issue(node.name, node.address.host)
