@@ -1,16 +1,20 @@
-"""Members of the released version and of this one form one cluster, and read each other's data."""
+"""Members of each released version and of this one form one cluster, and share their data."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import closing
+from functools import partial
 
 import pytest
 
 import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
+from jepsen.nodes.released import COMMITS, FIRST, SECOND
+from tests.backup.test_disasters import repeated
 from tests.kit.processes import Cluster, NeverHappened, ServerProcess, eventually
-from tests.kit.products import Options
+from tests.kit.products import Options, Product
 from tests.kit.released import TODAYS, exchange, released_server, runs_as
 from tests.kit.sql_client import SqlClient
 from tests.kit.users import UserClient, found
@@ -77,30 +81,71 @@ def ask_what_an_older_leader_ignores(asked: ServerProcess) -> None:
         assert run("SELECT p FROM c").fetchall() == [(1,)]
 
 
-def test_members_are_upgraded_one_by_one_and_one_is_taken_back_while_clients_write() -> None:
-    released = released_server()
+def insert(connection: dqlite_py.Connection, number: int) -> int:
+    """Commit one row in an interactive transaction, which survives a change of leader."""
+    connection.execute("INSERT INTO numbers VALUES (?, randomblob(100))", (number,))
+    connection.commit()
+    return number
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+def test_members_are_upgraded_one_by_one_and_one_is_taken_back_while_clients_write(
+    commit: str,
+) -> None:
+    released = released_server(commit)
+    upgrade_while_writing(released, [(0, TODAYS), (1, TODAYS), (2, TODAYS), (1, released)])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", COMMITS)
+def test_a_whole_upgrade_is_rolled_back_and_repeated_while_clients_write(commit: str) -> None:
+    released = released_server(commit)
+    products = (TODAYS, released, TODAYS)
+    upgrade_while_writing(released, [(number, to) for to in products for number in range(3)])
+
+
+def upgrade_while_writing(released: Product, steps: Sequence[tuple[int, Product]]) -> None:
+    """Restart members of a released cluster as other versions; require that no write is lost.
+
+    Each restarted member follows first and then leads, so both versions lead a mixed cluster.
+    """
     with Cluster(released, options=QUICK) as cluster:
         cluster.start()
         write_everything(cluster.members[0])
-        with Writers(cluster, b"upgrade/", count=3) as writers:
-            for member, product in [
-                *((member, TODAYS) for member in cluster.members),
-                (cluster.members[1], released),
-                (cluster.members[1], TODAYS),
-            ]:
-                writers.wait_for(A_FEW, CHANGE_OF_LEADER_S)
-                exchange(cluster, member, product)
-                writers.wait_for(A_FEW, CHANGE_OF_LEADER_S)
+        url = f"dqlite://{','.join(cluster.endpoints)}/shop"
+        with closing(dqlite_py.connect(url, check_same_thread=False)) as connection:
+            connection.executescript("CREATE TABLE numbers(n, data)")
+            with (
+                Writers(cluster, b"upgrade/", count=3) as writers,
+                repeated(partial(insert, connection)) as inserted,
+            ):
+                for number, product in steps:
+                    wait_for_writes(writers, inserted)
+                    exchange(cluster, cluster.members[number], product)
+                    wait_for_writes(writers, inserted)
+                    cluster.let_lead(cluster.members[number])
+                wait_for_writes(writers, inserted)
         assert_same_hash(cluster)
         assert_kept(writers.told, writers.prefix, [member.client for member in cluster.members])
         for member in cluster.members:
             read_everything(member)
+            with closing(SqlClient(member.address.client)) as sql:
+                assert sql.query("shop", "SELECT n FROM numbers ORDER BY n") == inserted
             assert b"Traceback" not in member.log()
 
 
+def wait_for_writes(writers: Writers, inserted: Sequence[int]) -> None:
+    before = len(inserted)
+    writers.wait_for(A_FEW, CHANGE_OF_LEADER_S)
+    eventually(lambda: len(inserted) > before + 1, "SQL writes", CHANGE_OF_LEADER_S)
+
+
+@pytest.mark.parametrize("commit", COMMITS)
 @pytest.mark.parametrize("joiner_is_new", [True, False])
-def test_a_member_of_one_version_joins_a_cluster_of_the_other(joiner_is_new: bool) -> None:
-    released = released_server()
+def test_a_member_of_one_version_joins_a_cluster_of_the_other(
+    joiner_is_new: bool, commit: str
+) -> None:
+    released = released_server(commit)
     others, joining = (released, TODAYS) if joiner_is_new else (TODAYS, released)
     with Cluster(others, options=QUICK) as cluster:
         runs_as(cluster, cluster.members[2], joining)
@@ -110,7 +155,7 @@ def test_a_member_of_one_version_joins_a_cluster_of_the_other(joiner_is_new: boo
             member.start()
         cluster.wait_voters()
         cluster.members[2].client.put(b"k", b"from the joiner")
-        if joiner_is_new:
+        if joiner_is_new and commit == FIRST:
             ask_what_an_older_leader_ignores(cluster.members[2])
         for member in cluster.members:
             read_everything(member)
@@ -125,7 +170,7 @@ def logs_deltas(member: ServerProcess) -> bool:
 
 
 def test_once_pages_are_logged_as_deltas_an_older_version_ends_and_harms_nothing() -> None:
-    released = released_server()
+    released = released_server(FIRST)
     with Cluster(released, size=1, options=QUICK) as cluster:
         (member,) = cluster.start().members
         assert not logs_deltas(member)
@@ -136,5 +181,15 @@ def test_once_pages_are_logged_as_deltas_an_older_version_ends_and_harms_nothing
         with pytest.raises(NeverHappened, match=r"ended with 1 before[^$]*NewerFormat"):
             exchange(cluster, member, released)
         runs_as(cluster, member, TODAYS)
+        member.start()
+        assert member.client.get(b"changed") == b"3"
+
+
+def test_the_second_release_reads_the_deltas_that_todays_server_logs() -> None:
+    with Cluster(TODAYS, size=1, options=QUICK) as cluster:
+        (member,) = cluster.start().members
+        eventually(lambda: logs_deltas(member), "deltas")
+        member.kill()
+        runs_as(cluster, member, released_server(SECOND))
         member.start()
         assert member.client.get(b"changed") == b"3"
