@@ -85,6 +85,10 @@ def begin(database: str, key: str = "") -> pb.TransactRequest:
     )
 
 
+def restore(database: str) -> pb.RestoreRequest:
+    return pb.RestoreRequest(begin=pb.RestoreRequest.Begin(database=database))
+
+
 def succeeded(response: Any) -> bool:
     return not response.HasField("error")
 
@@ -107,7 +111,7 @@ async def databases(leader: ServedReplica) -> Change:
     await leader.call("SQL/Execute", execute("etcd", "CREATE INDEX dropped ON kv (length(key))"))
 
     async def change(member: ServedReplica, _stale: ServedReplica) -> Sequence[Row]:
-        await create(member, "new", "new-1", "new-2", "new-3")
+        await create(member, "new", "new-1", "new-2", "new-3", "new-4")
         for name in ("gone", "gone-1", "gone-2"):
             await member.call("SQL/DropDatabase", pb.DropDatabaseRequest(name=name))
         insert = execute("kept", "INSERT INTO t VALUES (random()) RETURNING a", "0:insert")
@@ -148,6 +152,8 @@ async def databases(leader: ServedReplica) -> Change:
             Row("SQL/Read", query("gone"), missing),
             Row("SQL/Backup", pb.BackupRequest(database="new"), lambda got: got.data),
             Row("SQL/Backup", pb.BackupRequest(database="gone"), missing),
+            Row("SQL/Restore", restore("new-4"), succeeded),
+            Row("SQL/Restore", restore("gone"), missing),
             Row("SQL/Changes", pb.ChangesRequest(database="new")),
             Row("SQL/Changes", pb.ChangesRequest(database="new", since=position)),
             Row(
@@ -454,10 +460,16 @@ async def wrong_results(cluster: ServedCluster, stale: Any, rows: Sequence[Row])
     ]
 
 
-def run(folder: Path, scenario: Scenario, role: str, seed: int) -> None:
+def run(folder: Path, scenario: Scenario, role: str, seed: int, older: str = "") -> None:
+    """``older`` names the member, "leader" or "follower", that rechecks nothing, like a release."""
+
     async def scene(cluster: Any) -> None:
-        change = await scenario(cluster.leader)
+        deposed = cluster.leader
+        change = await scenario(deposed)
         stale, leader = await cut_off(cluster, role)
+        if older:
+            router = (deposed if older == "leader" else stale).parts.router
+            router._recheck = lambda attempt, accepted_term=0: attempt()
         rows = await change(leader, stale)
         assert stale.replica.is_leader == (role == "deposed leader")
         wrong = await wrong_results(cluster, stale, rows)
@@ -473,6 +485,11 @@ def test_a_stale_member_gives_no_result_from_its_old_state(
     tmp_path: Path, scenario: Scenario, role: str
 ) -> None:
     run(tmp_path, scenario, role, seed=1)
+
+
+@pytest.mark.parametrize("older", ["leader", "follower"])
+def test_one_upgraded_member_on_the_way_of_a_request_is_enough(tmp_path: Path, older: str) -> None:
+    run(tmp_path, databases, "follower of a deposed leader", seed=1, older=older)
 
 
 @pytest.mark.long

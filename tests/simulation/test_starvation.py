@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,7 @@ from tests.replica.test_replica_rules_snapshots import leave_behind
 from tests.simulation.starvation import STEPS, run
 
 SLOW_INSTALL_S = 20.0
+BUSY_DATABASES, DATABASES_MAX = 5, 25
 
 
 @pytest.mark.parametrize("step", STEPS)
@@ -32,6 +34,33 @@ def test_a_step_finishes_while_databases_come_and_go(tmp_path: Path, step: str) 
 @pytest.mark.parametrize("seed", range(2, 12))
 def test_all_steps_finish_while_databases_come_and_go(tmp_path: Path, seed: int) -> None:
     assert set(STEPS) <= set(run(seed, tmp_path))
+
+
+def test_a_snapshot_gets_its_base_while_new_databases_are_written_at_once(tmp_path: Path) -> None:
+    async def keep_writing(leader: SimReplica, name: str) -> None:
+        for number in itertools.count():
+            sql = f"CREATE TABLE t{number}(a)"
+            await leader.replica.databases.submit(name, sql, len(sql))
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        for member in cluster.members:
+            slow_down(member, "raft-log", 0.05)
+        writers = []
+        for number in range(DATABASES_MAX):
+            await leader.replica.databases.create(f"db{number}")
+            writers.append(asyncio.ensure_future(keep_writing(leader, f"db{number}")))
+            if number == BUSY_DATABASES:
+                leader.want_snapshot()
+            if leader.snapshots.floor is not None:
+                break
+        assert leader.snapshots.floor is not None
+        for writer in writers:
+            assert writer.cancel()
+        await asyncio.wait(writers)
+        await assert_identical(cluster)
+
+    play(tmp_path, scene)
 
 
 async def installing(cluster: SimCluster, install_s: float) -> SimReplica:
