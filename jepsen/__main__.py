@@ -29,7 +29,7 @@ from jepsen.run import (
 from jepsen.summary import NOT_RUN, page, read_outcomes
 from jepsen.workloads import TLS, plain_workloads
 
-PRODUCTS = click.Choice(["dqlite", "dqlite-witness", "etcd", "etcd-debian"])
+PRODUCTS = click.Choice(["dqlite", "dqlite-witness", "dqlite-released", "etcd", "etcd-debian"])
 WORKLOADS = click.Choice([*plain_workloads(), *(name + TLS for name in plain_workloads())])
 NEMESES = click.Choice(list(all_nemeses()))
 

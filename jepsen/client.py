@@ -170,6 +170,15 @@ class EtcdClient:
         except grpc.RpcError as error:
             raise translated(error) from None
 
+    def changes(self, request: sql_pb2.ChangesRequest, timeout_s: float | None) -> Stream:
+        """Open the change feed of a database; iterate the responses."""
+        stub = self._channel.unary_stream(
+            "/dqlite.v1.SQL/Changes",
+            request_serializer=lambda message: message.SerializeToString(),
+            response_deserializer=sql_pb2.ChangesResponse.FromString,
+        )
+        return Stream(lambda _requests, **options: stub(request, **options), timeout_s, self._token)
+
     def transact(self, timeout_s: float = TIMEOUT_S) -> Stream:
         """Open the stream of one interactive transaction in SQL, which must end in time."""
         return self._stream("/dqlite.v1.SQL/Transact", sql_pb2.TransactResponse, timeout_s)
@@ -186,7 +195,7 @@ class EtcdClient:
 class Stream:
     """One bidirectional stream; a context manager that cancels it at the end."""
 
-    def __init__(self, stub: Any, timeout_s: float, token: str) -> None:
+    def __init__(self, stub: Any, timeout_s: float | None, token: str) -> None:
         self._requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
         requests = iter(self._requests.get, None)
         self._call = stub(requests, timeout=timeout_s, metadata=metadata(token))
@@ -195,6 +204,10 @@ class Stream:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.cancel()
+
+    def cancel(self) -> None:
+        """End the stream; a thread that waits for a response gets Refused."""
         self._requests.put(None)
         self._call.cancel()
 

@@ -194,6 +194,20 @@ def _unguarded_reads() -> None:
     _put(_class("dqlite_py.sql.changes", "Changes"), hold=lambda *_: True)
 
 
+def _stale_refusals() -> None:
+    async def unchecked(_: object, attempt: Callable[[], Any], **__: object) -> Any:
+        return await attempt()
+
+    _put(_class("dqlite_py.replica.routing", "Router"), _recheck=unchecked)
+
+
+def _stale_feeds() -> None:
+    async def at_once(_: object) -> None:
+        await asyncio.sleep(0.01)
+
+    _put(_class("dqlite_py.sql.feed", "Follower"), catch_up=at_once)
+
+
 def _early_snapshot() -> None:
     saving: Any = importlib.import_module("dqlite_py.backup.saving")
     origin = saving.Origin
@@ -321,6 +335,16 @@ CONTROLS = {
             *("unguarded-objects", "the same, of objects that are changed and written back"),
             *("alchemy-bank", "none"),
             _unguarded_reads,
+        ),
+        Control(
+            *("stale-refusals", "a leader looks up names without confirming that it still leads"),
+            *("databases", "deposed-leader"),
+            _stale_refusals,
+        ),
+        Control(
+            *("stale-feeds", "a member serves feeds without confirming that it is up to date"),
+            *("feed-resume", "partition-long"),
+            _stale_feeds,
         ),
         Control(
             *("early-snapshot", "a snapshot lacks the last entries that it is said to have"),

@@ -26,6 +26,8 @@ SENSELESS = {
     ("membership", "lost-disk"): "a member without data is replaced, which changes the list",
     ("membership", "old-copy"): "a member with old data is replaced, which changes the list",
     ("feed-append", "upgrade"): "the released version writes no changes down",
+    ("feed-resume", "upgrade"): "the released version writes no changes down",
+    ("databases", "upgrade"): "a deposed leader of the released version answers from stale state",
     ("http-feed", "upgrade"): "the released version writes no changes down",
 }
 """Pairs that are left out, and why; under TLS too."""
@@ -41,9 +43,11 @@ CORE = tuple(
         "alchemy-bank": ("kill-one",),
         "append": ("lossy", "partition-one-way", "clock-jump"),
         "auth": ("partition-leader", "kill-all", "member"),
+        "databases": ("deposed-leader", "snapshot", "kill-majority"),
         "driver-append": ("kill-one", "partition-leader"),
         "driver-large": ("pause",),
         "feed-append": ("kill-one",),
+        "feed-resume": ("partition-long", "partition-leader", "mixed"),
         "http-append": ("kill-one",),
         "http-bank": ("pause-leader",),
         "http-feed": ("partition-leader",),

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from jepsen.nemesis.nemesis import Nemesis
 from jepsen.net import grudges
 from jepsen.nodes.equipment import Needs
+
+LONG_S = 30.0  # longer than any timeout after which a member must end its streams
+REPLACED_S = 4.0  # for the others to elect a leader and accept writes
 
 
 class Partition(Nemesis):
@@ -33,6 +37,39 @@ class IsolatedLeader(Partition):
     def grudge(self) -> list[grudges.Pair]:
         leader = self.cluster.leader() or self.random.choice(self.cluster.nodes)
         return grudges.isolated(leader.name, self.cluster.names)
+
+
+class DeposedLeader(IsolatedLeader):
+    """Pauses the leader until it is replaced, then resumes it while it is still cut off.
+
+    For about an election timeout it believes that it leads, and serves clients from stale state.
+    """
+
+    name = "deposed-leader"
+
+    def start(self) -> Any:
+        leader = self.cluster.leader() or self.random.choice(self.cluster.nodes)
+        leader.pause()
+        self.cluster.network.cut(grudges.isolated(leader.name, self.cluster.names))
+        time.sleep(REPLACED_S)
+        leader.resume()
+        return [leader.name]
+
+
+class LongPartition(Partition):
+    """Cuts any member off, in one or both directions, for half a minute even in a shorter run."""
+
+    name = "partition-long"
+
+    def grudge(self) -> list[grudges.Pair]:
+        names = self.cluster.names
+        both_ways = grudges.isolated(self.random.choice(names), names)
+        return self.random.choice([both_ways, grudges.one_way(names, self.random)])
+
+    def start(self) -> Any:
+        cut = super().start()
+        time.sleep(LONG_S)
+        return cut
 
 
 class Halves(Partition):

@@ -1,0 +1,87 @@
+"""One database name: whether the database exists, its quota, and the value stored in it."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass, replace
+from typing import Any
+
+from jepsen.history import Operation
+from jepsen.model.register import Call
+
+DONE, EXISTS, MISSING, FULL = "done", "exists", "missing", "full"
+GROWTH_BYTES = 100_000
+"""How much a ``grow`` adds to a database. Quotas are either smaller or far larger."""
+OBSERVATIONS = frozenset({"list", "read", "grow"})
+
+
+@dataclass(frozen=True, slots=True)
+class State:
+    """A database, or its absence."""
+
+    exists: bool = False
+    quota_bytes: int = 0
+    value: int | None = None
+
+
+class NamedDatabase:
+    """The sequential specification of the calls on one name; see jepsen/README.md for them."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def initial(self) -> Hashable:
+        """Return the state before the first operation."""
+        return State()
+
+    def call(self, operation: Operation) -> Call | None:
+        """Return the call of an operation; None for an observation without a result."""
+        is_observation = operation.f in OBSERVATIONS
+        if is_observation and not operation.is_ok:
+            return None
+        request, answer = operation.request or {}, operation.answer
+        if operation.f == "list":
+            answer = answer.get(self._name)
+        is_refused = operation.is_ok and answer in (EXISTS, MISSING)
+        return Call(
+            operation=operation,
+            f=operation.f,
+            request=request,
+            answer=answer,
+            revision=None,
+            rank=None,
+            returns=operation.is_ok,
+            observes=is_observation or is_refused,
+            twin=(operation.f, request.get("quota_bytes"), request.get("value")),
+        )
+
+    def step(self, state: State, call: Call) -> Hashable | None:
+        """Return the state after a call; None if the call cannot have had its result."""
+        after, answer = _execute(state, call.f, call.request)
+        if call.returns:
+            return after if answer == call.answer else None
+        return after if after != state else None
+
+
+def _execute(state: State, f: str, request: Any) -> tuple[State, Any]:
+    """Return the next state and the correct result."""
+    if f == "list":
+        return state, state.quota_bytes if state.exists else None
+    if f == "create":
+        if state.exists:
+            return state, DONE if request["if_absent"] else EXISTS
+        return State(exists=True, quota_bytes=request["quota_bytes"]), DONE
+    if f == "drop":
+        return State(), DONE if state.exists or request["if_exists"] else MISSING
+    return _use(state, f, request) if state.exists else (state, MISSING)
+
+
+def _use(state: State, f: str, request: Any) -> tuple[State, Any]:
+    """Like ``_execute``, for the calls that need the database to exist."""
+    if f == "quota":
+        return replace(state, quota_bytes=request["quota_bytes"]), DONE
+    if f == "grow":
+        return state, FULL if 0 < state.quota_bytes < GROWTH_BYTES else DONE
+    if f == "swap":
+        return replace(state, value=request["value"]), [state.value]
+    return state, [state.value]

@@ -1,0 +1,167 @@
+"""databases: clients create, drop, limit, list, write and read a few databases on any member."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Sequence
+from functools import partial
+from random import Random
+from typing import Any
+
+from dqlite_py.pb import sql_pb2 as sql
+from jepsen.checkers.databases import check_databases
+from jepsen.checkers.result import Result
+from jepsen.client import EtcdClient, Refused
+from jepsen.history import Event, Operation
+from jepsen.model.database import DONE, EXISTS, FULL, GROWTH_BYTES, MISSING
+from jepsen.nodes.process import NodeProcess
+from jepsen.workloads.session import TIMEOUT_S, Answer, Session
+from jepsen.workloads.sql import OPENING_TRIES_S, Database, StatementRefused, statement
+from jepsen.workloads.workload import Scale, Workload
+
+# The active names move through all names. An operation of unknown outcome may explain any later
+# result for its name, so the checker is sharper and faster if each name has few of them.
+NAMES, ACTIVE_NAMES, OPERATIONS_PER_NAME = 40, 6, 20
+QUOTAS_BYTES = (0, GROWTH_BYTES // 2, 1 << 30)
+WEIGHTS = {"create": 6, "drop": 5, "quota": 1, "list": 1, "swap": 2, "read": 1, "grow": 1}
+LENIENT_SHARE = 0.8  # of creates and drops, which then have if_absent or if_exists
+OPERATIONS_PER_PHASE = 200
+PROBE_S = 1.0
+REFUSALS = {"dqlite: no such database": MISSING, "dqlite: the database exists already": EXISTS}
+LAYOUT = (
+    statement("CREATE TABLE IF NOT EXISTS register(id INTEGER PRIMARY KEY, value)"),
+    statement("CREATE TABLE IF NOT EXISTS ballast(data)"),
+)
+READ = statement("SELECT value FROM register")
+
+
+class Databases(Workload):
+    """The life cycle of databases."""
+
+    name = "databases"
+    needs_sql = True
+
+    def __init__(self, random: Random, scale: Scale) -> None:
+        super().__init__(random, scale)
+        self._serials = itertools.count()
+        self._new_names = itertools.count()
+
+    def step(self, session: Session) -> None:
+        random, serial = session.random, next(self._serials)
+        name = f"d{(serial // OPERATIONS_PER_NAME + random.randrange(ACTIVE_NAMES)) % NAMES}"
+        (f,) = random.choices(list(WEIGHTS), list(WEIGHTS.values()))
+        quota_bytes, is_lenient = random.choice(QUOTAS_BYTES), random.random() < LENIENT_SHARE
+        requests: dict[str, dict[str, Any]] = {
+            "create": {"quota_bytes": quota_bytes, "if_absent": is_lenient},
+            "drop": {"if_exists": is_lenient},
+            "quota": {"quota_bytes": quota_bytes},
+            "swap": {"value": serial},
+        }
+        if serial // OPERATIONS_PER_PHASE % 2 and f in {"create", "drop", "quota"}:
+            self._drop_on_a_stale_member(session)
+        elif _perform(session, f, name, None, **requests.get(f, {})) and f in {"create", "drop"}:
+            # Test the acknowledgement at once, on any member, before a later call hides its effect.
+            _perform(session, "swap", name, None, value=serial)
+
+    def _drop_on_a_stale_member(self, session: Session) -> None:
+        """If a member does not serve reads, let it drop a database that it cannot know of.
+
+        Every second phase has no other create, drop or quota. A deposed leader serves these one at
+        a time, and the first that it proposes blocks the rest, which would hide a wrong result.
+        """
+        stale, other = session.random.sample(session.cluster.servers, 2)
+        if _is_current(session, stale) or not _is_current(session, other):
+            return
+        name = f"new{next(self._new_names) % NAMES}"
+        if _perform(session, "create", name, other, quota_bytes=0, if_absent=True):
+            _perform(session, "swap", name, other, value=next(self._serials))
+            _perform(session, "drop", name, stale, if_exists=True)
+            _perform(session, "read", name, other)
+            _perform(session, "drop", name, other, if_exists=True)
+
+    def close(self, session: Session) -> None:
+        session.repeat(partial(_perform, session, "list", "", None), within_s=OPENING_TRIES_S)
+        for number in range(NAMES):
+            read = partial(_perform, session, "read", f"d{number}", None)
+            if not session.repeat(read, within_s=OPENING_TRIES_S):
+                raise Refused("UNAVAILABLE", f"cannot read d{number} after all faults have ended")
+
+    def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
+        del events
+        return [check_databases(operations, time_limit_s=self.scale.check_limit_s)]
+
+
+def _is_current(session: Session, node: NodeProcess) -> bool:
+    """Return whether a member serves a linearizable read promptly."""
+    try:
+        session.client(node).revision(timeout_s=PROBE_S)
+    except Refused:
+        return False
+    return True
+
+
+def _perform(session: Session, f: str, name: str, node: NodeProcess | None, **request: Any) -> bool:
+    """Run and record one operation on ``node`` or any member; return whether its result is known.
+
+    "Exists" and "missing" are results, so the checker holds the server to them.
+    """
+
+    def call(client: EtcdClient) -> Answer:
+        try:
+            return Answer(_CALLS[f](session, client, name, **request))
+        except Refused as error:
+            if error.text not in REFUSALS:
+                raise
+            return Answer(REFUSALS[error.text])
+
+    key, reads_only = None if f == "list" else name, f in {"list", "read"}
+    answer = session.perform(f, call, key=key, value=request, reads_only=reads_only, node=node)
+    return answer is not None
+
+
+def _manage(kind: Any, _session: Session, client: EtcdClient, name: str, **fields: Any) -> str:
+    client.call(kind(name=name, **fields), TIMEOUT_S)
+    return DONE
+
+
+def _list(_session: Session, client: EtcdClient, _name: str) -> dict[str, int]:
+    listed = client.call(sql.ListDatabasesRequest(), TIMEOUT_S).databases
+    return {database.name: database.quota_bytes for database in listed}
+
+
+def _swap(session: Session, client: EtcdClient, name: str, value: int) -> list[int | None]:
+    write = statement("REPLACE INTO register VALUES (1, ?)", value)
+    *_, before, _ = Database(name).execute(session, client, [*LAYOUT, READ, write])
+    return before[0] if before else [None]
+
+
+def _read(_session: Session, client: EtcdClient, name: str) -> list[int | None]:
+    try:
+        rows, _ = Database(name).query(client, READ)
+    except StatementRefused as error:
+        if "no such table" not in str(error):
+            raise
+        rows = []
+    return rows[0] if rows else [None]
+
+
+def _grow(session: Session, client: EtcdClient, name: str) -> str:
+    write = statement("INSERT INTO ballast VALUES (zeroblob(?))", GROWTH_BYTES)
+    try:
+        Database(name).execute(session, client, [*LAYOUT, write])
+    except StatementRefused as error:
+        if "the database may have" not in str(error):
+            raise
+        return FULL
+    return DONE
+
+
+_CALLS: dict[str, Callable[..., Any]] = {
+    "create": partial(_manage, sql.CreateDatabaseRequest),
+    "drop": partial(_manage, sql.DropDatabaseRequest),
+    "quota": partial(_manage, sql.SetQuotaRequest),
+    "list": _list,
+    "swap": _swap,
+    "read": _read,
+    "grow": _grow,
+}
