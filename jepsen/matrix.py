@@ -28,6 +28,8 @@ SENSELESS = {
     ("feed-append", "upgrade"): "the released version writes no changes down",
     ("feed-resume", "upgrade"): "the released version writes no changes down",
     ("databases", "upgrade"): "a deposed leader of the released version answers from stale state",
+    ("feed-resume", "upgrade-second"): "a feed of the second release may come from stale state",
+    ("databases", "upgrade-second"): "a deposed leader of that release answers from stale state",
     ("http-feed", "upgrade"): "the released version writes no changes down",
 }
 """Pairs that are left out, and why; under TLS too."""
@@ -60,7 +62,7 @@ CORE = tuple(
         "register": ("partition-leader", "partition-bridge", "slow-fsync", "moved"),
         "register-tls": ("certificates",),
         "set": ("lost-writes", "disk-full", "corrupt", "lost-disk"),
-        "sql-append": ("partition-leader", "lost-writes"),
+        "sql-append": ("partition-leader", "lost-writes", "upgrade-second"),
         "sql-bank": ("kill-one", "pause-leader"),
         "watch": ("compact", "partition-halves", "member"),
         "wr": ("pause-leader", "kill-majority", "partition-leader"),
