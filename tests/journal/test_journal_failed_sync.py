@@ -9,6 +9,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import product
 from random import Random
 
 import pytest
@@ -89,6 +90,23 @@ def test_what_a_killed_process_left_survives_a_power_cut_in_the_next_start(seed:
         restart(log)
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_an_installation_survives_a_kill_and_a_power_cut_at_any_two_operations(seed: int) -> None:
+    for first, second in product(range(14), range(16)):
+        disk = SimulatedDisk(Random(f"{seed}/{first}/{second}"))
+        log = DrivenLog(disk)
+        log.append(1, 1, [b"first"])
+        disk.cut_power_at = disk.changes + first
+        with suppress(PowerCut):
+            log.install(20, 1)
+        disk.kill()
+        disk.cut_power_at = disk.changes + second
+        with suppress(PowerCut):
+            restart(log)
+        disk.crash()
+        restart(log)
+
+
 def test_a_torn_tail_that_was_erased_only_in_the_page_cache_does_not_return() -> None:
     torn = 0
     for seed in range(30):
@@ -104,6 +122,7 @@ def test_a_torn_tail_that_was_erased_only_in_the_page_cache_does_not_return() ->
         disk.kill()
         restart(log)
         torn += not log.before.entries
+        log.append(log.before.last + 1, 1, [b"y" * 6000])  # begins a segment, and closes this one
         append_and_lose_power(log)
     assert torn > 10
 

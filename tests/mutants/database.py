@@ -143,15 +143,11 @@ MUTANTS: Final = (
         within="_in_transaction",
         old="""
             connection.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()
-            if reader.look is not None and not reader.look.take(connection, reader.is_stopped):
-                raise _NotDirectly
             first_step()
         """,
         new="""
             first_step()
             connection.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()
-            if reader.look is not None and not reader.look.take(connection, reader.is_stopped):
-                raise _NotDirectly
         """,
         slip="BEGIN is taken to fix the snapshot",
         breaks="rule 4: a gated read samples after its first step",

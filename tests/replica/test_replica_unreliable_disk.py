@@ -21,7 +21,6 @@ from tests.kit.sim_scenes import (
     play,
     put_many,
     settle_follower,
-    slow_down,
 )
 from tests.replica import test_replica_parts as parts
 from tests.replica.test_replica_deltas import with_deltas
@@ -52,26 +51,21 @@ def test_damage_found_while_a_snapshot_is_installed_stops_the_member(tmp_path: P
     play(tmp_path, scene)
 
 
-def test_a_snapshot_does_not_resume_after_a_failed_sync_that_no_caller_saw(
+def test_a_failed_sync_of_a_received_snapshot_stops_the_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dqlite_py.replica.export.PACE_BYTES", 16 << 10)
 
     async def scene(cluster: SimCluster) -> None:
-        leader, behind = await leave_one_behind(cluster)
+        _, behind = await leave_one_behind(cluster)
         await behind.start()
-        slow_down(behind, "files", 0.5)
-        write = behind.parts.sink._files.run
-
-        def run_and_disconnect(job: object) -> asyncio.Future[object]:
-            if behind.disk.exists(f"{behind.path}/db/2/etcd.sqlite") and not behind.disk.fault:
-                behind.disk.fault = failing_sync("/db/2/")
-                cluster.network.drop_connections(leader.name, behind.name)
-            return write(job)
-
-        behind.parts.sink._files.run = run_and_disconnect
+        behind.disk.fault = failing_sync("/db/2/")
         await cluster.wait_for(lambda: behind.stopped_by or behind.snapshots_received, "an outcome")
         assert isinstance(behind.stopped_by, DiskFailed)
+        assert behind.disk.dropped_sectors
+        await behind.crash(killed=True)
+        await cluster.settle()
+        await behind.crash()
         await assert_identical(cluster)
 
     play(tmp_path, scene)
