@@ -35,7 +35,7 @@ from dqlite_py.replica.healing import CopiesForMembers, Healer
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.membership import Membership
-from dqlite_py.replica.owned_tasks import FailStopWorker, FileWorker, OwnedTasks
+from dqlite_py.replica.owned_tasks import FileWorker, OwnedTasks
 from dqlite_py.replica.page_checks import PageChecks
 from dqlite_py.replica.reachability import Absences, Neighbours
 from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
@@ -371,8 +371,7 @@ class Parts:
             self.databases,
             world.disk,
             world.file_disk or world.disk,
-            # A transfer that resumed after an unnoticed failed sync would keep the lost bytes.
-            FileWorker(FailStopWorker(self.files), self.folder),
+            self.files,
             world.clock,
             self.counters,
         )
