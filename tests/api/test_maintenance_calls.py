@@ -44,7 +44,7 @@ def test_only_the_leader_moves_leadership() -> None:
         world.replica.leader_id = 12
         refusal = await refused(world.call(path, request, rpc.MoveLeaderResponse))
         assert refusal == ("FAILED_PRECONDITION", "etcdserver: not leader")
-        assert world.replica.calls == [("transfer", 12)]
+        assert world.replica.calls == [("barrier",), ("transfer", 12)]
 
     served(scenario)
 
