@@ -453,14 +453,15 @@ class HostedDatabase:
             return None
         self._wanted = True
         rollbacks = self.rollback_count
+        places: list[int] = []
         try:
-            place = self._direct.pop()  # another thread may have taken the last one
-            try:
-                result = self.db.read_statement(query)
-            finally:
-                self._direct.append(place)
+            # Another thread may have taken the last one. One call, as in ``ReaderPool.read``.
+            places.extend(map(list.pop, (self._direct,)))
+            result = self.db.read_statement(query)
         except (IndexError, ReadInterrupted, TooManyRequests):
             return None
+        finally:
+            self._direct += places
         # The event loop goes on meanwhile. It counts a batch before that runs, and a rollback
         # before it says that the batches are finished; so we look in the opposite order.
         finished = self.batch_number <= self.finished_number and self._rolling is None

@@ -100,20 +100,25 @@ class ReaderPool:
         """
         if self.paused or (stop is not None and stop.wanted):
             raise ReadInterrupted
+        taken: list[_Reader] = []
         try:
-            reader = self._idle.popleft()
-        except IndexError:
-            raise ReadInterrupted if self._closed or self.paused else TooManyRequests from None
-        reader.since_s = 0.0 if self._clock is None else self._clock.now_s()
-        reader.stop = stop
-        if isinstance(query, Streamed):
-            query.begins(stop)
-        reader.ends_s = reader.since_s + ALONE_S_MAX if first_step is None else math.inf
-        try:
+            try:
+                # One call moves the reader. An embedding application reads in its main thread,
+                # where a KeyboardInterrupt could otherwise drop it before it is assigned.
+                taken.extend(map(deque.popleft, (self._idle,)))
+            except IndexError:
+                raise ReadInterrupted if self._closed or self.paused else TooManyRequests from None
+            reader = taken[0]
+            reader.since_s = 0.0 if self._clock is None else self._clock.now_s()
+            reader.stop = stop
+            if isinstance(query, Streamed):
+                query.begins(stop)
+            reader.ends_s = reader.since_s + ALONE_S_MAX if first_step is None else math.inf
             return self._run(reader.connection, query, first_step)
         finally:
-            reader.since_s = reader.stop = None
-            self._idle.append(reader)
+            if taken:
+                taken[0].since_s = taken[0].stop = None
+                self._idle.append(taken[0])
 
     def _run(
         self,
