@@ -677,5 +677,15 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
             ("pages-under-deltas-not-saved", "delta-on-another-page-is-data"),
         ),
+        Invariant(
+            "26. **No result from stale state.**",
+            ("test_stale_members",),
+            ("refusals-are-not-rechecked", "deposed-leader-moves-leadership-to-itself"),
+        ),
+        Invariant(
+            "27. **Catalogue changes never restart a snapshot.**",
+            ("test_starvation",),
+            ("any-catalogue-change-invalidates-the-stage", "log-is-trimmed-during-an-installation"),
+        ),
     ),
 }
