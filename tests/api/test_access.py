@@ -37,6 +37,7 @@ EXPECTED = {
         *(f"grpc.health.v1.Health/{name}" for name in ("Check", "Watch")),
         *(f"dqlite.v1.Join/{name}" for name in ("Challenge", "Redeem")),
         *(f"dqlite.v1.SQL/{name}" for name in ("Query", "Transact", "Backup", "Changes")),
+        "dqlite.v1.SQL/Restore",
         *(f"v3lockpb.Lock/{name}" for name in ("Lock", "Unlock")),
         *(f"v3electionpb.Election/{name}" for name in ("Campaign", "Proclaim", "Leader")),
         *(f"v3electionpb.Election/{name}" for name in ("Observe", "Resign")),
