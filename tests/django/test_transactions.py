@@ -14,6 +14,7 @@ from django.core.exceptions import ImproperlyConfigured  # noqa: E402
 from django.db import IntegrityError, OperationalError, connections, transaction  # noqa: E402
 from django.test.utils import CaptureQueriesContext  # noqa: E402
 
+from dqlite_py.client.transaction import Transaction  # noqa: E402
 from dqlite_py.django.base import url_of  # noqa: E402
 from dqlite_py.django.client import DatabaseClient  # noqa: E402
 from tests.kit.fake_sql import FakeSql  # noqa: E402
@@ -61,6 +62,28 @@ def test_a_block_is_undone_with_the_savepoint_that_it_began_with(shop: Any) -> N
     assert names(shop) == []
 
 
+def test_a_block_is_undone_with_a_savepoint_that_it_set_in_sql(shop: Any) -> None:
+    with pytest.raises(ZeroDivisionError), transaction.atomic(), shop.cursor() as cursor:
+        cursor.execute("SAVEPOINT own")
+        put(shop, "lamp")
+        cursor.execute("RELEASE own")
+        raise ZeroDivisionError
+    assert names(shop) == []
+
+
+def test_an_interrupted_commit_leaves_the_connection_in_autocommit(
+    shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def interrupted(_transaction: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt), transaction.atomic():
+        put(shop, "lamp")
+        patch.setattr(Transaction, "commit", interrupted)
+    put(shop, "chair")
+    assert names(connections["other"]) == ["chair"]
+
+
 def test_an_inner_block_is_undone_alone(shop: Any) -> None:
     with transaction.atomic():
         put(shop, "lamp")
@@ -70,7 +93,12 @@ def test_an_inner_block_is_undone_alone(shop: Any) -> None:
     assert names(shop) == ["lamp"]
 
 
-def test_a_schema_is_undone_with_its_block(shop: Any) -> None:
+@pytest.mark.parametrize("mode", ["DEFERRED", "IMMEDIATE"])
+def test_a_schema_is_undone_with_its_block(
+    shop: Any, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    shop.close()
+    monkeypatch.setitem(shop.settings_dict, "OPTIONS", {"transaction_mode": mode})
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         with shop.cursor() as cursor:
             cursor.execute("CREATE TABLE visit (day)")

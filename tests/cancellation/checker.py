@@ -1,0 +1,184 @@
+"""Runs a program with one interruption, and checks its history against ``sqlite3``.
+
+The application catches the interruption, retries the step or not, and goes on. It rolls back only
+when the driver raises TransactionLost or OutcomeUnknown. The history is correct if ``sqlite3``
+produces it with the interrupted step applied entirely or not at all.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from typing import Any, NamedTuple
+
+import dqlite_py
+from tests.cancellation.steps import (
+    CHANGE_LEADER,
+    COMMIT,
+    COUNTERS,
+    INSERT,
+    ROLLBACK,
+    Client,
+    Model,
+    Step,
+)
+from tests.programs.contents import contents
+
+INTERRUPTED, LOST, UNKNOWN, BROKE_OFF = "interrupted", "lost", "unknown", "broke off"
+OBSERVE = Step("observe")
+READS = ("open", "fetch", "read_blob")
+
+
+class Event(NamedTuple):
+    """A step, its result or error, and ``in_transaction`` after it."""
+
+    step: Step
+    outcome: Any
+    in_transaction: bool
+
+    def __repr__(self):
+        return f"{self.step} -> {self.outcome!r:.300}, in transaction: {self.in_transaction}"
+
+
+def outcome_of(client, step):
+    try:
+        return getattr(client, step.action)(*step.arguments)
+    except dqlite_py.TransactionLost:
+        return LOST
+    except dqlite_py.OutcomeUnknown:
+        return UNKNOWN
+    except sqlite3.Error as error:
+        return BROKE_OFF if "rows broke off" in str(error) else ("error", str(error))
+
+
+class Run:
+    """The history of one program. ``observer`` is another connection, which is not interrupted."""
+
+    def __init__(self, injector, observer, change_leader, *, retries):
+        self.history = []
+        self._injector = injector
+        self._observer = observer
+        self._change_leader = change_leader
+        self._retries = retries
+
+    def play(self, connect, steps):
+        connection = self._interruptible(connect)
+        if connection is INTERRUPTED:
+            connection = connect()
+        with closing(connection):
+            client = Client(connection)
+            for step in steps:
+                if step is CHANGE_LEADER:
+                    self._change_leader()
+                elif self._take(client, step) is INTERRUPTED and self._retries:
+                    self._take(client, step)
+            # A write settles an interrupted one that is still in flight.
+            for step in (COMMIT, ROLLBACK, Step("execute", ("PRAGMA user_version = 99", ()))):
+                self._take(client, step, armed=False)
+            self._take(client, COMMIT, armed=False)
+            self.history.append(Event(OBSERVE, contents(self._observer), False))
+
+    def _interruptible(self, call):
+        if self._injector.fired:
+            return call()
+        try:
+            result = self._injector.armed(call)
+        except self._injector.error_type:
+            assert self._injector.fired
+            return INTERRUPTED
+        assert not self._injector.fired, "the driver swallowed the interruption"
+        return result
+
+    def _take(self, client, step, *, armed=True):
+        if armed:
+            outcome = self._interruptible(lambda: outcome_of(client, step))
+        else:
+            self._injector.disarm()
+            outcome = outcome_of(client, step)
+        self.history.append(Event(step, outcome, client.connection.in_transaction))
+        if outcome is BROKE_OFF or (outcome is INTERRUPTED and not self._injector.exact):
+            client.forget_reads()
+            self.history.append(Event(Step("forget_reads"), None, self.history[-1].in_transaction))
+        if outcome in (LOST, UNKNOWN):
+            self._take(client, ROLLBACK, armed=False)
+            self._wait_for_writers()
+        return outcome
+
+    def _wait_for_writers(self):
+        """Wait for a commit that is in flight."""
+        self._observer.execute("BEGIN")
+        self._observer.rollback()
+
+
+def check(history, open_model):
+    """Raise AssertionError unless some fate of the interrupted step explains the history."""
+    differences = []
+    for description, events in _explanations(history):
+        with closing(open_model()) as connection:
+            difference = _first_difference(Model(connection), events)
+        if difference is None:
+            return
+        differences.append(f"{description}: {difference}")
+    raise AssertionError("\n".join([*map(repr, history[-60:]), *differences[:3]]))
+
+
+def _explanations(history):
+    """Yield the history with the interrupted step left out, and with it applied."""
+    outcomes = [event.outcome for event in history]
+    failures = [place for place, outcome in enumerate(outcomes) if outcome in (LOST, UNKNOWN)]
+    place = next((place for place, outcome in enumerate(outcomes) if outcome is INTERRUPTED), None)
+    assert len(failures) <= (place is not None), f"too many failures: {history[-60:]}"
+    if place is None:
+        yield "no interruption", history
+        return
+    assert all(failure > place for failure in failures), "a failure before the interruption"
+    before, event, after = history[:place], history[place], history[place + 1 :]
+    if event.step.action == "open":
+        before = [*before, event._replace(step=Step("forget_reads"))]
+    yield "not applied", [*before, *after]
+    if event.step.action in READS:
+        return
+    if event.step.action == "script":  # it commits first
+        yield "only committed", [*before, event._replace(step=COMMIT), *after]
+    if event.step != COMMIT or LOST not in outcomes:  # TransactionLost promises no effect
+        yield "applied", [*before, event, *after]
+    if event.in_transaction or event.step in (COMMIT, ROLLBACK):
+        return
+    if event.step.action == "script":
+        before = [*before, event._replace(step=COMMIT)]
+    for delay, passed in enumerate(after, 1):  # a write in flight may be overtaken by reads only
+        if not _only_reads(passed):
+            return
+        yield f"applied {delay} steps later", [*before, *after[:delay], event, *after[delay:]]
+
+
+def _only_reads(event):
+    if event.step.action == "execute":
+        return not event.in_transaction and bool(event.outcome[0]) and event.outcome[-1] == -1
+    return event.step.action in {*READS, "forget_reads", "commit", "rollback"}
+
+
+def _first_difference(model, events):
+    has_counters = True
+    for step, outcome, in_transaction in events:
+        if step is OBSERVE:
+            expected = contents(model.connection)
+            parts = [part for part in expected | outcome if expected.get(part) != outcome.get(part)]
+            if parts:
+                return f"{parts[0]}: {outcome.get(parts[0])!r:.600} {expected.get(parts[0])!r:.600}"
+            continue
+        if outcome in (LOST, UNKNOWN, BROKE_OFF):
+            has_counters = False
+            continue
+        expected = outcome_of(model, step)
+        if outcome is INTERRUPTED:
+            has_counters = False  # changes() describes the last statement that returned
+            continue
+        has_counters |= step.arguments[:1] == (INSERT,)
+        if step.arguments[:1] == (COUNTERS,) and not has_counters:
+            continue
+        if step.action == "forget_reads":
+            continue
+        if (expected, model.connection.in_transaction) != (outcome, in_transaction):
+            return f"{step}: {outcome!r:.300}, sqlite3: {expected!r:.300}"
+    return None

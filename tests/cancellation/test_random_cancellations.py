@@ -1,0 +1,117 @@
+"""After an interruption at any point of the driver, every result is correct or an error.
+
+``CANCELLATION_SEED`` sets the first seed of the long run, ``CANCELLATION_MINUTES`` its duration.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import closing
+from itertools import count, product
+from random import Random
+
+import pytest
+
+from dqlite_py.client import blob, session
+from jepsen.nodes import released
+from tests.cancellation import steps
+from tests.cancellation.injection import EXPECTED_WARNINGS
+from tests.cancellation.targets import Channels, Checker, Embedded, OlderServer, Servers
+from tests.kit.fake_sql import FakeSql
+from tests.kit.processes import Cluster
+from tests.kit.products import Dqlite
+from tests.kit.released import released_server
+
+pytestmark = [pytest.mark.process, EXPECTED_WARNINGS]
+
+LEVELS = ("DEFERRED", None)
+KINDS = ("asyncio", "blocking", "anywhere")
+DRIVERS = [*product(("server", "older", "embedded"), KINDS), ("channels", "blocking")]
+QUICK = (
+    ("server", "asyncio", "large value", "DEFERRED"),
+    ("server", "asyncio", "executemany", None),
+    ("server", "blocking", "executemany", "DEFERRED"),
+    ("older", "asyncio", "replay", "DEFERRED"),
+)
+EVERY = [
+    (*driver, path, level)
+    for driver, path, level in product(DRIVERS, steps.PATHS, LEVELS)
+    if driver[1] != "anywhere" and (*driver, path, level) not in QUICK
+]
+
+
+@pytest.fixture(autouse=True)
+def small_requests(monkeypatch):
+    for module in (session, blob):
+        monkeypatch.setattr(module, "REQUEST_MAX_BYTES", steps.REQUEST_BYTES)
+
+
+@pytest.fixture(scope="module")
+def targets(server, member):
+    with FakeSql(users={"ann": "secret"}) as fake:
+        yield {
+            "server": Servers(server),
+            "channels": Channels(server),
+            "older": OlderServer(fake),
+            "embedded": Embedded(member),
+        }
+
+
+@pytest.mark.parametrize(
+    ("target", "kind", "path", "level"),
+    [*QUICK, *(pytest.param(*case, marks=pytest.mark.long) for case in EVERY)],
+)
+def test_an_interruption_at_each_wait_of_a_path_is_harmless(targets, target, kind, path, level):
+    with closing(Checker(targets[target], kind)) as checker:
+        checker.run_every_point(steps.through([path], seed=1), level, seed=1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", released.COMMITS)
+def test_interruptions_are_harmless_on_released_servers(commit):
+    paths = ("large value", "executemany", "script", "stream", "rollback")
+    with Cluster(released_server(commit), 1) as cluster:
+        target = Servers(cluster.start())
+        for kind, level, path in product(KINDS[:2], LEVELS, paths):
+            with closing(Checker(target, kind)) as checker:
+                checker.run_some_points(steps.through([path], seed=1), level, seed=1, runs=15)
+
+
+def check_seed(target, kind, seed, *, runs, general):
+    """Interrupt a random sequence of paths, or a program of the general generator."""
+    random = Random(seed)
+    level = random.choice(LEVELS)
+    with closing(Checker(target, kind)) as checker:
+        if general:
+            checker.run_some_points(steps.general(seed, 60, level), level, seed, runs, setup="")
+        else:
+            program = steps.through(random.sample(steps.PATHS, 4), seed)
+            checker.run_some_points(program, level, seed, runs)
+
+
+@pytest.mark.parametrize("seed", range(len(DRIVERS)))
+def test_an_interruption_of_a_random_program_is_harmless(targets, seed):
+    target, kind = DRIVERS[seed]
+    check_seed(targets[target], kind, seed, runs=3, general=False)
+
+
+@pytest.mark.parametrize("kind", KINDS[:2])
+def test_an_interruption_among_schema_changes_is_harmless(targets, kind):
+    check_seed(targets["server"], kind, KINDS.index(kind), runs=2, general=True)
+
+
+@pytest.mark.long
+def test_interruptions_of_many_random_programs_are_harmless_while_leaders_change(targets):
+    end_s = time.monotonic() + 60 * float(os.environ.get("CANCELLATION_MINUTES", "5"))
+    with Cluster(Dqlite(), 3) as cluster:
+        everywhere = {**targets, "cluster": Servers(cluster.start())}
+        drivers = [*DRIVERS, *product(["cluster"] * 3, KINDS)]
+        for seed in count(int(os.environ.get("CANCELLATION_SEED", "100"))):
+            random = Random(f"driver {seed}")
+            target, kind = random.choice(drivers)
+            general = target != "older" and random.random() < 0.4
+            print(f"seed {seed}: {target}, {kind}")
+            check_seed(everywhere[target], kind, seed, runs=20, general=general)
+            if time.monotonic() > end_s:
+                break
