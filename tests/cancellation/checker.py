@@ -45,8 +45,10 @@ def outcome_of(client, step):
         return getattr(client, step.action)(*step.arguments)
     except dqlite_py.TransactionLost:
         return LOST
-    except dqlite_py.OutcomeUnknown:
-        return UNKNOWN
+    except dqlite_py.OutcomeUnknown as error:
+        # A write that is retried after a leader change reports SQLite's error in this form.
+        _, is_refused, reason = str(error).partition("the latest did not: ")
+        return ("error", reason) if is_refused else UNKNOWN
     except sqlite3.Error as error:
         return BROKE_OFF if "rows broke off" in str(error) else ("error", str(error))
 
@@ -119,7 +121,11 @@ def check(history, open_model):
         if difference is None:
             return
         differences.append(f"{description}: {difference}")
-    raise AssertionError("\n".join([*map(repr, history[-60:]), *differences[:3]]))
+    raise AssertionError(_report(history, *differences[:3]))
+
+
+def _report(history, *findings):
+    return "\n".join([*map(repr, history), *findings])
 
 
 def _explanations(history):
@@ -127,11 +133,11 @@ def _explanations(history):
     outcomes = [event.outcome for event in history]
     failures = [place for place, outcome in enumerate(outcomes) if outcome in (LOST, UNKNOWN)]
     place = next((place for place, outcome in enumerate(outcomes) if outcome is INTERRUPTED), None)
-    assert len(failures) <= (place is not None), f"too many failures: {history[-60:]}"
+    assert len(failures) <= (place is not None), _report(history, "too many failures")
     if place is None:
         yield "no interruption", history
         return
-    assert all(failure > place for failure in failures), "a failure before the interruption"
+    assert all(failure > place for failure in failures), _report(history, "an early failure")
     before, event, after = history[:place], history[place], history[place + 1 :]
     if event.step.action == "open":
         before = [*before, event._replace(step=Step("forget_reads"))]
