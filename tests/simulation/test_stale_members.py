@@ -171,10 +171,11 @@ async def members(leader: ServedReplica) -> Change:
         request = rpc.MemberAddRequest(peerURLs=[f"http://{host}:2380"], isLearner=True)
         return int((await member.call("Cluster/MemberAdd", request)).member.ID)
 
-    gone, gone_too = await add(leader, "gone"), await add(leader, "moved")
+    removed = [await add(leader, host) for host in ("gone", "moved", "joining")]
+    gone = removed[0]
 
     async def change(member: ServedReplica, stale: ServedReplica) -> Sequence[Row]:
-        for member_id in (gone, gone_too):
+        for member_id in removed:
             await member.call("Cluster/MemberRemove", rpc.MemberRemoveRequest(ID=member_id))
         new, to_remove = await add(member, "new"), await add(member, "to-remove")
         missing, moved = errors.MemberNotFound, ["http://moved:2380"]
@@ -191,7 +192,7 @@ async def members(leader: ServedReplica) -> Change:
                 rpc.MemberListRequest(linearizable=True),
                 lambda got: {one.ID for one in got.members} & {new, gone} == {new},
             ),
-            Row("Join/Redeem", partial(redeem, stale, "new"), lambda got: got.member_id == new),
+            Row("Join/Redeem", partial(redeem, stale, "joining"), lambda got: got.member_id),
         ]
 
     return change
@@ -202,7 +203,9 @@ async def redeem(member: ServedReplica, name: str) -> join_pb2.RedeemRequest:
     token, nonce = cluster_token(), bytes(NONCE_BYTES)
     request = join_pb2.ChallengeRequest(version=VERSION, token_id=token.id, client_nonce=nonce)
     nonces = Nonces(nonce, (await member.call("Join/Challenge", request)).server_nonce)
-    joiner = JoinRequest(name, (f"http://{name}:2380",), (f"http://{name}:2379",))
+    # With a second peer URL it conflicts with a learner that has the first, instead of being it.
+    peer_urls = f"http://{name}:2380", f"http://{name}:2381"
+    joiner = JoinRequest(name, peer_urls, (f"http://{name}:2379",))
     return join_pb2.RedeemRequest(
         client_nonce=nonces.client,
         server_nonce=nonces.server,
