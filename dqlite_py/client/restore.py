@@ -64,6 +64,7 @@ def _copy_connection(source: sqlite3.Connection, copy: str) -> None:
             raise sqlite3.OperationalError("database is locked")
 
     with closing(sqlite3.connect(copy)) as target:
+        target.execute("PRAGMA synchronous=OFF")  # the copy does not outlive this process
         source.backup(target, progress=give_up_if_locked)
 
 
