@@ -92,6 +92,8 @@ def translate(error: apsw.Error, path: str) -> DqliteError:
     """
     if isinstance(error, DamagedPageError):
         return DamagedPage(path=path, detail=str(error), page=error.number)
+    if getattr(error, "extendedresult", None) == apsw.SQLITE_CORRUPT_VTAB:
+        return StatementFailed(detail=str(error))  # the rows of its shadow tables, not the file
     detail = f"{type(error).__name__}: {error}"
     if isinstance(error, _CORRUPT):
         return CorruptFile(path=path, detail=detail)

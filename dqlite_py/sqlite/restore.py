@@ -17,6 +17,7 @@ from typing import Final
 
 import apsw
 
+from dqlite_py import lexer
 from dqlite_py.records import dataclass
 from dqlite_py.sqlite import btrees, change_log, renewal
 from dqlite_py.sqlite.btrees import BTree, Connection, SchemaRow
@@ -47,6 +48,10 @@ _VIOLATIONS: Final = (
     "CHECK constraint failed",
 )
 _STRUCTURAL: Final = "*** in database main ***"  # begins its report of damaged b-trees
+_FTS5_INDEX_TABLES: Final = {
+    "_data": "(id INTEGER PRIMARY KEY, block BLOB)",
+    "_idx": "(segid, term, pgno, PRIMARY KEY(segid, term)) WITHOUT ROWID",
+}
 _KEPT_OBJECTS: Final = f"""SELECT type, name, sql FROM sqlite_schema
     WHERE tbl_name GLOB '{OURS}*' AND tbl_name NOT GLOB '{OURS}changes*'
     AND tbl_name NOT GLOB '{renewal.STAMP}*' AND sql NOT NULL ORDER BY type <> 'table'"""  # noqa: S608
@@ -117,6 +122,7 @@ class Image:
                 all_trees = btrees.describe(source, rows)
                 rows = _user_objects(rows)
                 trees = [tree for tree in all_trees if not _is_ours(tree.row.table)]
+                _check_fts5_tables(rows)
                 findings = _check_tables(source, trees)
                 btrees.write_schema(source, btrees.placeholder_rows(all_trees))
                 _check_btrees(source, trees, findings.unchecked)
@@ -249,6 +255,29 @@ def _user_objects(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
             reason = f"the name of {row.kind} {row.name} begins with the reserved prefix {OURS}"
             raise refused(apsw.SQLITE_AUTH, reason)
     return kept
+
+
+def _words(sql: str | None) -> list[str]:
+    return [token.group().lower() for token in lexer.tokens(sql or "")]
+
+
+def _check_fts5_tables(rows: Sequence[SchemaRow]) -> None:
+    """Refuse an FTS5 table whose index tables are missing or altered.
+
+    FTS5 reports that as SQLITE_CORRUPT, which a member cannot distinguish from a damaged file. All
+    other damage to a virtual table only fails the statements that use it.
+    """
+    definitions: dict[str, list[list[str]]] = {}  # of a table, its indexes and its triggers
+    for row in rows:
+        definitions.setdefault(row.table.lower(), []).append(_words(row.sql))
+    for row in rows:
+        words = [] if row.root_page else _words(row.sql)
+        if words[1:2] != ["virtual"] or words[words.index("using") + 1].strip("'\"`[]") != "fts5":
+            continue
+        for suffix, columns in _FTS5_INDEX_TABLES.items():
+            found = definitions.get(row.name.lower() + suffix, [])
+            if [definition[3:] for definition in found] != [_words(columns)]:
+                raise _damaged(f"the shadow table {row.name}{suffix} is missing or altered")
 
 
 def _check_tables(source: Connection, trees: Sequence[BTree]) -> _Findings:

@@ -5,17 +5,18 @@ from __future__ import annotations
 import asyncio
 import errno
 import random
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
-from dqlite_py.errors import OutcomeUnknown, RequestRefused, ServerStopped
+from dqlite_py.errors import OutcomeUnknown, RequestRefused, ServerStopped, StatementFailed
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.replica.page_checks import damage_of
 from dqlite_py.sql.restore import IDLE_S
 from tests.kit.sim_scenes import isolate, leader_of, others_than
-from tests.kit.sql_cluster import NAME, answer_to, execute, query, statement
-from tests.restore.files import observed, problems, random_file
+from tests.kit.sql_cluster import NAME, Talk, answer_to, execute, query, statement
+from tests.restore.files import connect, observed, problems, random_file
 from tests.restore.scenes import play_restore, restore, restored, saved, temporary_files
 
 FAULTS = ("none", "cancel", "crash", "isolate", "transfer", "full disk", "lagging member")
@@ -182,5 +183,59 @@ def test_a_damaged_file_is_refused_or_harmless(seed: int, tmp_path: Path) -> Non
                 assert (await query(member, "SELECT 1"))[1] == version
             assert member.stopped_by is None
         assert refusals
+
+    play_restore(tmp_path, scene, seed=seed, size=1)
+
+
+VIRTUAL_TABLES = {  # the module, a row, and a condition that uses the index
+    "fts5(a)": ("'apple banana'", "v MATCH 'ban*'"),
+    "fts4(a)": ("'apple banana'", "v MATCH 'ban*'"),
+    "rtree(id, x0, x1)": ("NULL, 1, 2", "x0 < 5"),
+}
+
+
+def with_bad_shadow_table(rng: random.Random, path: Path, module: str) -> bytes:
+    """Return a file whose b-trees are sound, but whose virtual table ``v`` makes no sense."""
+    with closing(connect(path)) as connection:
+        connection.execute(f"CREATE VIRTUAL TABLE v USING {module}")
+        for _ in range(rng.choice((1, 3, 70))):
+            connection.execute(f"INSERT INTO v VALUES ({VIRTUAL_TABLES[module][0]})")
+    with closing(connect(path)) as connection:
+        shadows = connection.execute("SELECT name FROM sqlite_master WHERE name GLOB 'v_*'")
+        (table,) = rng.choice(shadows.fetchall())
+        columns = connection.execute("SELECT name FROM pragma_table_info(?) WHERE NOT pk", (table,))
+        (column,) = rng.choice(columns.fetchall())
+        value = rng.choice((None, 0, 77, "text", rng.randbytes(rng.choice((1, 20, 900)))))
+        change = rng.choice(("DROP TABLE {}", "DELETE FROM {}", *["UPDATE {} SET {} = :value"] * 4))
+        connection.execute(change.format(table, column), {"value": value})
+    return path.read_bytes()
+
+
+@pytest.mark.parametrize("seed", seeds(2, 100))
+def test_a_damaged_virtual_table_fails_statements_but_no_member(seed: int, tmp_path: Path) -> None:
+    rng = random.Random(seed)
+
+    async def scene(cluster) -> None:
+        member = leader_of(cluster)
+        await execute(member, f"PRAGMA change_log={rng.choice(('ON', 'OFF'))}")
+        for number in range(15):
+            print(f"seed {seed}, file {number}")
+            module, (row, condition) = rng.choice(list(VIRTUAL_TABLES.items()))
+            content = with_bad_shadow_table(rng, tmp_path / f"{number}.db", module)
+            if not (response := await restore(member, content)).version:
+                assert "is missing or altered" in response.error.message
+                continue
+            await member.replica.check_databases()
+            with suppress(StatementFailed):
+                assert (await member.replica.databases.read(NAME, damage_of))[0] == ""
+            search = f"SELECT * FROM v WHERE {condition}"
+            await answer_to(member, pb.QueryRequest(database=NAME, statement=statement(search)))
+            for sql in (f"INSERT INTO v VALUES ({row})", "DELETE FROM v", "DROP TABLE v"):
+                talk = Talk(member)
+                await talk.begin()
+                if (await talk.execute(sql)).open:
+                    await talk.commit()
+                await execute(member, sql)
+            assert member.stopped_by is None
 
     play_restore(tmp_path, scene, seed=seed, size=1)

@@ -313,6 +313,7 @@ def test_an_incomplete_or_disordered_upload_is_refused(tmp_path: Path) -> None:
             "CREATE TABLE t(a);" + EDIT.format("'CREATE TABLE t(a CHECK (a REGEXP 1))'", "t"),
             "unsafe use of REGEXP",
         ),
+        ("CREATE VIRTUAL TABLE v USING fts5(a); DROP TABLE v_idx", "v_idx is missing or altered"),
         ("CREATE TABLE t(a); CREATE INDEX _dqlite_changes_kept_9 ON t(a)", "reserved prefix"),
         (
             "PRAGMA encoding='UTF-16'; CREATE TABLE t(a COLLATE backwards UNIQUE)",
