@@ -17,7 +17,6 @@ from dqlite_py.pb import sql_pb2
 
 _NO_CHANGES: Final = msgpack.packb([])
 _WITHIN_TRANSACTION: Final = "m"  # the suffix of a position that is followed by more parts
-_LEARNER: Final = "etcdserver: rpc not supported for learner"
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
 
@@ -125,12 +124,7 @@ class AsyncFeed:
             database=self._database, tables=self._tables, since=self.position
         )
         stream = await wire.listen(CHANGES, request, metadata)
-        try:
-            response = await stream.receive()
-        except CallFailed as failure:
-            if failure.detail == _LEARNER:  # a new member that is still catching up
-                raise CallFailed("UNAVAILABLE", failure.detail) from None
-            raise
+        response = await stream.receive()
         if response is None:
             raise CallFailed("UNAVAILABLE", "the server ended the feed before its first response")
         return stream, response

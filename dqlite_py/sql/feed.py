@@ -197,8 +197,8 @@ class Follower:
             return ends, *self._events(place, change_log.after(session, place.number, READ_BYTES))
 
         try:
-            # A read waits until the writes that it saw are committed or rolled back. On a leader
-            # that is cut off, neither happens before the partition heals.
+            # A read may wait for a reader thread, the disk, or the commit of writes that it saw.
+            # The client gets no heartbeat meanwhile, so it must be sent to another member.
             async with asyncio.timeout(SILENT_S):
                 (ends, events, reached), _ = await databases.read(self._database, query)
         except TimeoutError:

@@ -20,6 +20,7 @@ import pytest
 import dqlite_py
 from dqlite_py.client import calls
 from dqlite_py.client import feed as driver_feed
+from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.nodes import released
 from tests.changes.test_feed_on_servers import lines
 from tests.kit.processes import Cluster, eventually
@@ -52,12 +53,13 @@ def new_database(*endpoints: str) -> Iterator[tuple[str, dqlite_py.Connection]]:
 
 
 def position_before_the_end(connection: dqlite_py.Connection) -> str:
-    """Commit two transactions; return a position behind the first one's only row in ``t``."""
+    """Commit three transactions; return a position behind the first one's only row in ``t``."""
     with connection.changes("t") as feed:
         connection.execute("BEGIN")
         connection.execute("INSERT INTO t VALUES (1, zeroblob(100000))")
         connection.execute("COMMIT")
-        connection.execute("INSERT INTO t VALUES (2, 0)")
+        for key in (2, 3):
+            connection.execute("INSERT INTO t VALUES (?, 0)", (key,))
         part = next(feed)
     assert part.more
     return part.position
@@ -119,8 +121,10 @@ def test_an_interrupt_at_any_line_neither_skips_nor_repeats(
 ) -> None:
     module = driver_feed.__file__
     with new_database(cluster.endpoints[0]) as (_, connection), connection.changes() as feed:
+        connection.execute("INSERT INTO t VALUES (0, 0)")
         for line_number in range(200):
-            connection.execute("INSERT INTO t VALUES (?, 0)", (line_number,))
+            # One row ahead, so that a skipped row fails the test instead of blocking it.
+            connection.execute("INSERT INTO t VALUES (?, 0)", (line_number + 1,))
             if reconnects:
                 with pytest.raises(KeyboardInterrupt), interrupt_at(0, calls.__file__):
                     next(feed)
@@ -146,6 +150,26 @@ def test_a_feed_leaves_a_server_that_hangs(cluster: Cluster) -> None:
                 assert ids([next(feed)]) == [([1], False)]
             finally:
                 hung.resume()
+
+
+@pytest.mark.long
+def test_a_learner_serves_a_feed_until_it_is_removed() -> None:
+    with Cluster(size=2) as cluster:
+        voter, learner = cluster.members
+        voter.start()
+        with new_database(voter.address.client) as (name, connection):
+            query = f"database={name}&since={position_before_the_end(connection)}"
+        peer_url = f"http://127.0.0.1:{learner.address.peer_port}"
+        addition = rpc.MemberAddRequest(peerURLs=[peer_url], isLearner=True)
+        member_id = voter.client.call(addition).member.ID
+        learner.start(wait=False)
+        assert eventually(learner.client.status, "the learner serves", 30.0).isLearner
+        eventually(lambda: first_line(learner.address.client, query, {}), "it has caught up")
+        with closing(lines(learner.address.client, query)) as feed:
+            assert [len(json.loads(line)["changes"]) for line in islice(feed, 2)] == [0, 1]
+            voter.client.call(rpc.MemberRemoveRequest(ID=member_id))
+            *_, last_line = feed
+            assert json.loads(last_line)["retryable"] is True
 
 
 @pytest.mark.long

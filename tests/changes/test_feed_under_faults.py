@@ -18,7 +18,15 @@ from dqlite_py.errors import DqliteError
 from dqlite_py.pb import sql_pb2 as pb
 from tests.changes.sim_wire import SimStream, open_feed
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import deafen, isolate, leader_of, others_than, outcome_of, play
+from tests.kit.sim_scenes import (
+    deafen,
+    isolate,
+    leader_of,
+    others_than,
+    outcome_of,
+    play,
+    slow_down,
+)
 from tests.kit.sql_cluster import NAME, SqlCluster, execute
 
 TABLES = ("a", "b")
@@ -80,6 +88,21 @@ def test_a_member_without_a_quorum_ends_its_feeds_and_sends_no_heartbeat(
     play(tmp_path, scene, kind=SqlCluster)
 
 
+def test_a_member_whose_reads_hang_ends_its_feeds(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await create(cluster)
+        member = others_than(cluster, leader_of(cluster))[0]
+        stream = SimStream(member, pb.ChangesRequest(database=NAME))
+        await stream.receive()
+        undo = slow_down(member, "read", 2 * MAX_SILENCE_S)
+        async with asyncio.timeout(MAX_SILENCE_S):
+            with pytest.raises(CallFailed, match="UNAVAILABLE"):
+                await stream.receive()
+        undo()
+
+    play(tmp_path, scene, kind=SqlCluster)
+
+
 def test_an_idle_feed_sends_heartbeats_and_outlasts_a_failover(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         await create(cluster)
@@ -107,8 +130,10 @@ def test_a_caller_that_polls_leaves_a_member_without_a_quorum(tmp_path: Path, fa
             transaction = None
             async with asyncio.timeout(MAX_SILENCE_S):
                 while transaction is None:
+                    await asyncio.sleep(0.2)
                     with suppress(TimeoutError):
-                        transaction = await asyncio.wait_for(anext(feed), 0.2)
+                        async with asyncio.timeout(0):  # too short to connect
+                            transaction = await anext(feed)
             assert transaction.changes[0]["new"]["id"] == 1
 
     play(tmp_path, scene, kind=SqlCluster)
@@ -204,6 +229,12 @@ class Consumer:
                 del self._parts[max(0, len(self._parts) - self._random.choice([0, 0, 1, 3])) :]
                 await self.open(self.positions[-1])
         assert self.positions == sorted(set(self.positions))
+        self._parts.clear()
+        while (received := self.transactions()) != expected:  # again, resuming behind every part
+            assert received == expected[: len(received)]
+            await self.feed.close()
+            await self.open(self.positions[-1])
+            self._parts.append(await anext(self.feed))
 
 
 async def write(cluster: SimCluster, random: Random, transactions: list[list[Row]]) -> None:
@@ -212,7 +243,7 @@ async def write(cluster: SimCluster, random: Random, transactions: list[list[Row
         statements = [
             f"INSERT OR IGNORE INTO {table} VALUES ({key}, zeroblob({size_bytes}))"
             for table, key in rows
-            for size_bytes in random.choices([5, LARGE_BYTES], [4, 1])
+            for size_bytes in random.choices([5, LARGE_BYTES], [3, 1])
         ]
         while True:
             await asyncio.sleep(random.uniform(0, 4))

@@ -1,4 +1,4 @@
-"""Breakages of what rests on the replica: keys, leases, watches."""
+"""Breakages of what rests on the replica: keys, leases, watches, change feeds."""
 
 from __future__ import annotations
 
@@ -66,5 +66,55 @@ MUTANTS: Final = (
         breaks="decision 6: a slow watcher catches up from the database and misses nothing",
         chosen_from="design",
         likely=("test_every_watcher_receives_what_the_model_says",),
+    ),
+    Mutant(
+        name="feed-confirms-only-when-it-opens",
+        within="Follower.catch_up",
+        old="await replica.barrier()",
+        new="await (asyncio.sleep(0.01) if self._has_caught_up else replica.barrier())",
+        slip="a member that has caught up once is taken to stay current",
+        breaks="a feed on a member without a quorum ends",
+        chosen_from="code",
+        likely=("test_a_member_without_a_quorum_ends_its_feeds_and_sends_no_heartbeat",),
+    ),
+    Mutant(
+        name="feed-validates-against-a-stale-copy",
+        within="Follower.catch_up",
+        old="await replica.barrier()",
+        new="await (replica.barrier() if self._has_caught_up else asyncio.sleep(0))",
+        slip="the first read is served from the member's own copy",
+        breaks="a lagging member refuses no valid position",
+        chosen_from="code",
+        likely=("test_a_lagging_member_catches_up_before_it_validates_a_position",),
+    ),
+    Mutant(
+        name="feed-waits-for-a-read-forever",
+        within="Follower._read",
+        old="asyncio.timeout(SILENT_S)",
+        new="asyncio.timeout(None)",
+        slip="a local read is taken to be quick",
+        breaks="a feed does not stay silent",
+        chosen_from="code",
+        likely=("test_a_member_whose_reads_hang_ends_its_feeds",),
+    ),
+    Mutant(
+        name="feed-forgets-that-it-resumes-within-a-transaction",
+        within="Feeds.number",
+        old="position.endswith(_HALFWAY)",
+        new="False",
+        slip="only the number of a position is parsed",
+        breaks="a resumed feed delivers the end of its transaction",
+        chosen_from="code",
+        likely=("test_every_client_receives_the_end_of_a_resumed_transaction",),
+    ),
+    Mutant(
+        name="feed-is-cancelled-with-its-caller",
+        within="AsyncFeed.__anext__",
+        old="self._receive_in_task",
+        new="self._receive",
+        slip="the task looks unnecessary",
+        breaks="a caller that polls notices a failed server",
+        chosen_from="code",
+        likely=("test_a_caller_that_polls_leaves_a_member_without_a_quorum",),
     ),
 )
