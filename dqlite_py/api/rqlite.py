@@ -171,12 +171,13 @@ class SqlOverHttp:
         if await _redirected(asked):
             return
         await _confirm_leader(asked)
-        together = asked.options.has("transaction") and len(said) > 1
+        is_atomic = asked.options.has("transaction")
+        together = is_atomic and len(said) > 1
         # Only in a script can an older leader be found out before it ignores qualify_columns.
         if not (is_script or (together and asked.options.has("qualify_columns"))):
             run = Statements.read_and_write_together if together else Statements.read_and_write
             await _answer(asked, run, said)
-        elif await self._aside.run(rqlite_scripts.only_reads, rqlite_steps.steps(said)):
+        elif await self._aside.run(rqlite_scripts.only_reads, rqlite_steps.steps(said), is_atomic):
             await _answer_read_script(asked, said)
         else:
             await _answer_script(asked, Statements.read_and_write, said)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Callable
@@ -25,7 +26,7 @@ NO_SPACE: Final = (
 class Scratch:
     """The temporary files of one request. Call the blocking methods through ``run``."""
 
-    def __init__(self, directory: str, long_jobs: Aside) -> None:
+    def __init__(self, directory: str, long_jobs: asyncio.Semaphore) -> None:
         self._directory = Path(directory)
         self._long_jobs = long_jobs
         self._cleanup = ExitStack()
@@ -43,7 +44,8 @@ class Scratch:
 
     async def run_long(self, job: Callable[..., T], *arguments: Any) -> T:
         """Run a job that takes time in proportion to the database; only a few run at once."""
-        return await self._long_jobs.run(job, *arguments)
+        async with self._long_jobs:
+            return await self.run(job, *arguments)
 
     def new_file(self) -> IO[bytes]:
         """Return a file without a name. It stays in memory while it is small."""
@@ -93,7 +95,7 @@ class ScratchSpace:
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
-        self._long_jobs = Aside(2)
+        self._long_jobs = asyncio.Semaphore(2)
 
     @asynccontextmanager
     async def for_request(self) -> AsyncIterator[Scratch]:

@@ -395,9 +395,11 @@ def inside_transaction(steps: Iterable[Step]) -> Iterator[Step]:
             yield step._replace(control=None)
 
 
-def only_reads(steps: Iterable[Step]) -> bool:
-    """Return whether every step is a query or transaction control."""
-    return all(step.control or first_word(step.sql) in ONLY_READ for step in steps)
+def only_reads(steps: Iterable[Step], is_atomic: bool) -> bool:
+    """Return whether every step is a query or, unless the URL has `transaction`, control."""
+    return all(
+        not is_atomic if step.control else first_word(step.sql) in ONLY_READ for step in steps
+    )
 
 
 async def read_script(statements: Statements, results: Results, steps: Sequence[Step]) -> None:

@@ -8,9 +8,10 @@ from contextlib import asynccontextmanager
 from typing import Any, Final
 
 from dqlite_py.api.rqlite_statements import Run
+from dqlite_py.errors import TransactionEnded
 from dqlite_py.http.grpc.service import Code, Refused
 
-ENDED_EARLY: Final = "the server ended the call early, and nothing was committed: retry"
+ENDED_EARLY: Final = "the server rolled the transaction back, and nothing was committed: retry"
 
 
 class Stream:
@@ -41,7 +42,9 @@ class Stream:
         try:
             await run(path, requests(), self._responses.put)
         except Refused as refused:
-            self._responses.put_nowait(refused)
+            is_rolled_back = isinstance(refused.__cause__, TransactionEnded)  # by a leader change
+            retry = Refused(Code.UNAVAILABLE, ENDED_EARLY)
+            self._responses.put_nowait(retry if is_rolled_back else refused)
         else:
             self._responses.put_nowait(Refused(Code.UNAVAILABLE, ENDED_EARLY))
 

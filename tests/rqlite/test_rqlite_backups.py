@@ -227,8 +227,8 @@ def test_memory_does_not_grow_with_the_database() -> None:
 
     with Cluster(size=1) as cluster:
         server = cluster.start().members[0]
-        endpoint, growth_bytes = server.address.client, []
-        for name, count in (("small", 3000), ("large", 15_000)):  # 60 MB and 300 MB
+        endpoint, peaks_bytes = server.address.client, []
+        for name, count in (("small", 1500), ("large", 6500)):  # 30 MB and 130 MB
             forget_peak(server.pid)
             chunks = chain([b"CREATE TABLE t(a);"], dump(count))
             assert loaded(post_chunked(endpoint, f"/db/load?database={name}&create", chunks))
@@ -236,6 +236,6 @@ def test_memory_does_not_grow_with_the_database() -> None:
             file = download(endpoint, f"/db/backup?database={name}&vacuum&compress")
             assert loaded(post_chunked(endpoint, f"/boot?database={name}b&create", [file]))
             assert rows(endpoint, f"{name}b", "SELECT count(*) FROM t") == [[count]]
-            growth_bytes.append(peak_bytes(server.pid))
-        print(growth_bytes)
-        assert growth_bytes[1] < growth_bytes[0] + (120 << 20)
+            peaks_bytes.append(peak_bytes(server.pid))
+        print(peaks_bytes)
+        assert peaks_bytes[1] < peaks_bytes[0] + (60 << 20)

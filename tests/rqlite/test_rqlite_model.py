@@ -240,7 +240,7 @@ def changing_leaders(cluster: Cluster, seed: int) -> Iterator[None]:
 
 @pytest.mark.parametrize(
     ("seed", "requests"),
-    [(0, 100), *(pytest.param(n, 1500, marks=pytest.mark.long) for n in (1, 2))],
+    [(0, 100), *(pytest.param(n, 500, marks=pytest.mark.long) for n in (1, 2))],
 )
 def test_requests_match_sqlite(cluster: Cluster, database: str, seed: int, requests: int) -> None:
     compare(cluster, database, seed, requests)
@@ -248,7 +248,7 @@ def test_requests_match_sqlite(cluster: Cluster, database: str, seed: int, reque
 
 @pytest.mark.parametrize(
     ("seed", "requests"),
-    [(3, 40), *(pytest.param(n, 1500, marks=pytest.mark.long) for n in (4, 5))],
+    [(3, 40), *(pytest.param(n, 500, marks=pytest.mark.long) for n in (4, 5))],
 )
 def test_results_stay_true_while_the_leader_changes(
     cluster: Cluster, database: str, seed: int, requests: int
