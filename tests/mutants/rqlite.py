@@ -1,0 +1,40 @@
+"""Breakages by which rqlite's API reports a wrong result."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.mutants.mutant import Mutant
+
+MUTANTS: Final = (
+    Mutant(
+        name="rollback-commits",
+        within="Script._until_transaction_ends",
+        old='control.verb != "ROLLBACK"',
+        new="True",
+        slip="every statement that ends a transaction is treated alike",
+        breaks="ROLLBACK undoes the writes of its transaction",
+        chosen_from="code",
+        likely=("test_requests_match_sqlite",),
+    ),
+    Mutant(
+        name="open-transaction-reports-success",
+        within="Script._until_transaction_ends",
+        old="self._fail_held(LEFT_OPEN)",
+        new="pass",
+        slip="each statement did succeed when it ran",
+        breaks="a response never reports success for a write that was lost",
+        chosen_from="code",
+        likely=("test_requests_match_sqlite",),
+    ),
+    Mutant(
+        name="truncated-dump-is-loaded",
+        within="rqlite_load._steps",
+        old="Step('', is_last=True, error=statement_error(NO_COMMIT))",
+        new="Step('', is_last=True)",
+        slip="the load is one transaction anyway, so COMMIT seems to be redundant",
+        breaks="a load takes effect completely or not at all",
+        chosen_from="code",
+        likely=("test_a_load_that_fails_changes_nothing",),
+    ),
+)
