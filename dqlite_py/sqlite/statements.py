@@ -533,14 +533,12 @@ def look(
             return None
         if rows is not None and len(rows) == _PIECE_ROWS:
             rows = _with_rest(cursor, rows)
-    except (apsw.Error, ValueError, KeyError, TypeError, OverflowError, MemoryError) as error:
-        cursor.close(True)
-        if isinstance(error, apsw.Error) and not is_the_statements(error):
+    except BaseException as error:
+        cursor.close(True)  # or the traceback would keep the read transaction open
+        is_foreign = isinstance(error, apsw.Error) and not is_the_statements(error)
+        if is_foreign or not isinstance(error, (*_REFUSALS, TypeError)):
             raise
         return None
-    except BaseException:  # of a signal handler: its traceback would keep the read transaction open
-        cursor.close(True)
-        raise
     finally:
         guard.on = False
     return None if rows is None else Found(only.columns or (), rows, guard.touched.reads)
