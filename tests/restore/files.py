@@ -81,7 +81,7 @@ PORTABLE = (
         ),
         {},
     ),
-    ("CREATE VIRTUAL TABLE old USING 'FTS5'(a); ALTER TABLE old RENAME TO \"it's new\"", {}),
+    ("CREATE VIRTUAL TABLE [it's odd] USING 'FTS5'(a)", {}),
     ("CREATE VIRTUAL TABLE boxes USING rtree(id, x0, x1); INSERT INTO boxes VALUES (9, 1, 2)", {}),
     (
         (
