@@ -36,10 +36,10 @@ def observer(url):
 
 
 def write(connection, names):
-    with connection.begin():
-        connection.execute(INSERT, {"name": names[0], "data": None})
-        with connection.begin_nested():
-            connection.execute(INSERT, {"name": names[1], "data": bytes(300_000)})
+    connection.execute(INSERT, {"name": names[0], "data": None})
+    with connection.begin_nested():
+        connection.execute(INSERT, {"name": names[1], "data": bytes(300_000)})
+    connection.commit()  # if this fails, closing the connection skips the pool's rollback
 
 
 def check_every_point(observer, injector_at, transact):
