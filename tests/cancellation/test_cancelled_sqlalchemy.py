@@ -13,6 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import dqlite_py
 from tests.cancellation.injection import EXPECTED_WARNINGS, SignalAtBlockingCalls, TaskCanceller
+from tests.cancellation.targets import SoftTimeLimitError
 from tests.kit import dialects
 
 pytestmark = [pytest.mark.process, EXPECTED_WARNINGS]
@@ -57,7 +58,7 @@ def check_every_point(observer, injector_at, transact):
             return
 
 
-@pytest.mark.parametrize("error_type", [KeyboardInterrupt, TimeoutError])
+@pytest.mark.parametrize("error_type", [KeyboardInterrupt, SoftTimeLimitError])
 def test_a_signal_at_any_blocking_call(url, observer, error_type):
     engine = create_engine(url, pool_size=1)
 
