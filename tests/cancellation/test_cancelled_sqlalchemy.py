@@ -9,6 +9,7 @@ from itertools import count
 
 import pytest
 from sqlalchemy import create_engine, text
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import dqlite_py
@@ -47,7 +48,8 @@ def check_every_point(observer, injector_at, transact):
     for point in count():
         injector = injector_at(point)
         observer.execute("DELETE FROM t")
-        with suppress(injector.error_type):
+        # Rolling back to the savepoint of an aborted transaction raises TransactionLost.
+        with suppress(injector.error_type, OperationalError):
             injector.armed(lambda injector=injector: transact(injector, FIRST))
         injector.disarm()
         transact(injector, SECOND)
