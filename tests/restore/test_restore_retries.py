@@ -1,0 +1,31 @@
+"""The driver's response to a restore whose commit is not acknowledged."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import dqlite_py
+from dqlite_py.client.restore import ATTEMPTS_MAX
+from tests.kit.fake_sql import FakeSql
+from tests.restore.files import file_of
+
+
+@pytest.mark.parametrize("lost_responses", [ATTEMPTS_MAX - 1, ATTEMPTS_MAX])
+def test_a_restore_is_repeated_and_then_reported_as_unknown(
+    lost_responses: int, tmp_path: Path
+) -> None:
+    path = tmp_path / "file.db"
+    file_of(path, "CREATE TABLE t(a); INSERT INTO t VALUES (1)")
+    with FakeSql() as service, closing(dqlite_py.connect(service.url())) as connection:
+        for _ in range(lost_responses):
+            service.fail_next("Restore", done=True)
+        if lost_responses < ATTEMPTS_MAX:
+            connection.restore(path)
+        else:
+            with pytest.raises(dqlite_py.client.OutcomeUnknown):
+                connection.restore(path)
+        assert service.calls.count("Restore") == ATTEMPTS_MAX
+        assert connection.execute("SELECT a FROM t").fetchall() == [(1,)]
