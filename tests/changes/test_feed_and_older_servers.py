@@ -16,6 +16,12 @@ from tests.kit.scraping import scrape
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
 
+def start_and_upgrade(cluster: Cluster) -> None:
+    """Only an upgraded cluster accepts the release again; a new one logs page deltas at once."""
+    for member in cluster.start().members:
+        exchange(cluster, member, TODAYS)
+
+
 @contextmanager
 def followed(cluster: Cluster) -> Iterator[dqlite_py.Connection]:
     """Connect to a new database with a table whose changes are kept."""
@@ -28,8 +34,8 @@ def followed(cluster: Cluster) -> Iterator[dqlite_py.Connection]:
 
 def test_what_an_older_leader_writes_is_not_passed_over() -> None:
     released = released_server()
-    with Cluster(TODAYS, 3) as cluster:
-        cluster.start()
+    with Cluster(released, 3) as cluster:
+        start_and_upgrade(cluster)
         new, old, _ = cluster.members
         with followed(cluster) as connection:
             with connection.changes() as feed:
@@ -51,8 +57,8 @@ def test_what_an_older_leader_writes_is_not_passed_over() -> None:
 
 def test_nor_once_those_that_saw_it_were_started_anew() -> None:
     released = released_server()
-    with Cluster(TODAYS, 3, options=Options(extra=("--snapshot-count=50",))) as cluster:
-        cluster.start()
+    with Cluster(released, 3, options=Options(extra=("--snapshot-count=50",))) as cluster:
+        start_and_upgrade(cluster)
         new, old, other = cluster.members
         with followed(cluster) as connection:
             with connection.changes() as feed:
