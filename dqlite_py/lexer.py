@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import string
 from collections.abc import Iterator
 
 # Comments, strings, quoted names, words, blanks, and every other character alone.
@@ -12,7 +13,7 @@ TOKEN = re.compile(
     r"""|\[[^\]]*(?:\]|\Z)|\w+|\s+|.""",
     re.DOTALL,
 )
-_BLANK = r"(?:[\s\ufeff]++|--[^\n]*+|/\*.*?(?:\*/|\Z))"
+BLANK = r"(?:[\s\ufeff]++|--[^\n]*+|/\*.*?(?:\*/|\Z))"
 # Everything up to the next semicolon that is outside of comments and quotes. A quote or comment
 # that is not closed does not match.
 _THROUGH_SEMICOLON = re.compile(
@@ -21,12 +22,18 @@ _THROUGH_SEMICOLON = re.compile(
     re.DOTALL,
 )
 _TRIGGER = re.compile(
-    rf"{_BLANK}*+(?:explain{_BLANK}++(?:query{_BLANK}++plan{_BLANK}++)?)?"
-    rf"create{_BLANK}++(?:temp(?:orary)?{_BLANK}++)?trigger\b",
+    rf"{BLANK}*+(?:explain{BLANK}++(?:query{BLANK}++plan{BLANK}++)?)?"
+    rf"create{BLANK}++(?:temp(?:orary)?{BLANK}++)?trigger\b",
     re.DOTALL | re.IGNORECASE,
 )
-_TRIGGER_END = re.compile(rf"{_BLANK}*+end{_BLANK}*+;", re.DOTALL | re.IGNORECASE)
-_EMPTY = re.compile(rf"{_BLANK}*+;?", re.DOTALL)
+_TRIGGER_END = re.compile(rf"{BLANK}*+end{BLANK}*+;", re.DOTALL | re.IGNORECASE)
+_EMPTY = re.compile(rf"{BLANK}*+;?", re.DOTALL)
+_ASCII_LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
+
+
+def folded(name: str) -> str:
+    """Return the form in which SQLite compares names: it ignores the case of ASCII letters only."""
+    return name.translate(_ASCII_LOWER)
 
 
 def tokens(sql: str) -> Iterator[re.Match[str]]:

@@ -24,6 +24,7 @@ from dqlite_py import lexer
 from dqlite_py.api import rqlite_steps
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.transaction_control import control_of
 
 INT64: Final = range(-(1 << 63), 1 << 63)
 NO_STATEMENTS: Final = (
@@ -93,7 +94,7 @@ def script(body: bytes) -> Sequence[pb.Statement]:
         raise _bad("the statements are not UTF-8") from None
     found = pb.ExecuteRequest().statements
     for sql in lexer.split(text):
-        if rqlite_steps.control_of(sql) is not None:
+        if control_of(sql) is not None:
             return [pb.Statement(sql=text)]
         found.add(sql=sql)
     if not found:

@@ -29,7 +29,7 @@ from dqlite_py.api.rqlite_statements import (
     create_database,
     require_creatable,
 )
-from dqlite_py.api.rqlite_steps import Nesting, Step, control_of, statement_error
+from dqlite_py.api.rqlite_steps import Nesting, Step, statement_error
 from dqlite_py.backup.database_file import STATEMENT_BYTES_MAX, WRITABLE_SCHEMA, apply_dump
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.http.web import WebRequest
@@ -37,6 +37,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import values
 from dqlite_py.sqlite.guard import TEXT_BYTES_MAX
 from dqlite_py.sqlite.statements import BUSY_SNAPSHOT, FULL, StatementError
+from dqlite_py.transaction_control import control_of
 
 FILE_HEAD: Final = b"SQLite format 3\0"
 GZIP_HEAD: Final = b"\x1f\x8b"

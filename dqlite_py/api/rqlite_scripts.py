@@ -28,12 +28,13 @@ from dqlite_py.api.rqlite_statements import (
     in_vain,
     require_creatable,
 )
-from dqlite_py.api.rqlite_steps import NESTED_BEGIN, Nesting, Step, control_of, statement_error
+from dqlite_py.api.rqlite_steps import NESTED_BEGIN, Nesting, Step, statement_error
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.loop.aside import Aside
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.statements import ENDED, INTERRUPTED, MISUSE, TOO_LARGE
+from dqlite_py.transaction_control import control_of
 
 RunSingles = Callable[[Statements, Sequence[pb.Statement]], Awaitable[None]]
 

@@ -1,4 +1,4 @@
-"""Splits the strings of a request into single statements, and recognizes transaction control.
+"""Splits the strings of a request into single statements, and tracks their transactions.
 
 A client sends an array of strings and gets one result for each. A string may hold several
 statements, called steps here; its result is that of the last step, or the first error.
@@ -6,52 +6,18 @@ statements, called steps here; its result is that of the last step, or the first
 
 from __future__ import annotations
 
-import re
-import string
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 
 from dqlite_py import lexer
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.statements import ERROR
-
-Verb = Literal["BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "ROLLBACK TO"]
+from dqlite_py.transaction_control import MAY_CONTROL, TOKEN, Control, control_of
 
 RANGE: Final = 25  # SQLITE_RANGE
 NESTED_BEGIN: Final = "cannot start a transaction within a transaction"  # SQLite's text
 _VARIABLES_MAX: Final = 32766  # SQLite's limit
-_CONTROL_WORDS_MAX: Final = 8
-_MAY_CONTROL: Final = re.compile(
-    rf"{BLANK}(?:begin|commit|end|rollback|savepoint|release)\b", re.IGNORECASE | re.DOTALL
-)
-# To SQLite, a dollar sign and every character beyond ASCII are parts of a word.
-_WORD: Final = r"[\w$\x80-\U0010ffff]"
-# The grammar applies to a statement's tokens, joined by NUL.
-_NAME: Final = rf"""(?:(?![0-9$]){_WORD}+|"[^\0]*"|'[^\0]*'|`[^\0]*`|\[[^\0]*\])"""
-_TRANSACTION: Final = rf"(?:\0transaction(?:\0(?!to\b){_NAME})?)?"
-_SYNTAX: Final[dict[Verb, str]] = {
-    "BEGIN": rf"begin(?:\0(?:deferred|immediate|exclusive))?{_TRANSACTION}()",
-    "COMMIT": rf"(?:commit|end){_TRANSACTION}()",
-    "ROLLBACK": rf"rollback{_TRANSACTION}()",
-    "SAVEPOINT": rf"savepoint\0({_NAME})",
-    "RELEASE": rf"release(?:\0savepoint)?\0({_NAME})",
-    "ROLLBACK TO": rf"rollback{_TRANSACTION}\0to(?:\0savepoint)?\0({_NAME})",
-}
-_GRAMMAR: Final = {verb: re.compile(syntax, re.IGNORECASE) for verb, syntax in _SYNTAX.items()}
-_TOKEN: Final = re.compile(
-    rf"(?P<numbered>\?\d*)|(?P<named>[:@$]{_WORD}+)|(?![\s\ufeff]){_WORD}+|{lexer.TOKEN.pattern}",
-    re.DOTALL,
-)
-_ASCII_LOWER: Final = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
-
-
-class Control(NamedTuple):
-    """A statement that begins or ends a transaction or a savepoint."""
-
-    verb: Verb
-    savepoint: str  # without quotes; empty if the statement names none
 
 
 class Step(NamedTuple):
@@ -73,25 +39,6 @@ def statement_error(message: str, code: int = ERROR) -> pb.StatementError:
     return pb.StatementError(code=code, message=message, offset=-1)
 
 
-def control_of(sql: str) -> Control | None:
-    """Parse transaction control. Returns None for other statements and for syntax errors."""
-    if not _MAY_CONTROL.match(sql):
-        return None
-    tokens = (token.group() for token in _TOKEN.finditer(sql))
-    words = (token for token in tokens if not lexer.is_blank(token))
-    text = "\0".join(islice(words, _CONTROL_WORDS_MAX)).removesuffix("\0;")
-    for verb, grammar in _GRAMMAR.items():
-        if parsed := grammar.fullmatch(text):
-            return Control(verb, _unquoted(parsed[1]))
-    return None
-
-
-def _unquoted(name: str) -> str:
-    if name.startswith(("'", '"', "`")):
-        return name[1:-1].replace(name[0] * 2, name[0])
-    return name[1:-1] if name.startswith("[") else name
-
-
 def placeholders(sql: str) -> list[str | None]:
     """Return a statement's parameters in the order in which SQLite numbers them.
 
@@ -99,7 +46,7 @@ def placeholders(sql: str) -> list[str | None]:
     """
     names: list[str | None] = []
     seen: set[str] = set()
-    for token in _TOKEN.finditer(sql):
+    for token in TOKEN.finditer(sql):
         text = token.group()
         if text == "?":
             names.append(None)
@@ -116,7 +63,7 @@ def is_script(strings: Iterable[pb.Statement]) -> bool:
     """Return whether any string holds transaction control or is more than a single statement."""
     for one in strings:
         sql = one.sql
-        if _MAY_CONTROL.match(sql):
+        if MAY_CONTROL.match(sql):
             return True
         if ";" in sql and (end := lexer.statement_end(sql)) and not lexer.is_empty(sql[end:]):
             return True
@@ -167,7 +114,7 @@ class Nesting:
 
     def apply(self, control: Control) -> pb.StatementError | None:
         """Follow a control statement, or return SQLite's error for it and change nothing."""
-        verb, name = control.verb, control.savepoint.translate(_ASCII_LOWER)
+        verb, name = control.verb, control.key
         if verb == "BEGIN":
             if self.is_open:
                 return statement_error(NESTED_BEGIN)

@@ -385,7 +385,7 @@ class CursorState:
     def _show(self, rows: Rows) -> None:
         self._rows = rows
         self.rowcount = rows.changed
-        description = rows.description
+        description, self._shape = rows.description, None
         if description is not None:
             session = self._session
             detect_types = session.settings.detect_types

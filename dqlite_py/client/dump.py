@@ -21,6 +21,7 @@ from dqlite_py import lexer
 from dqlite_py.client.exceptions import DatabaseError, DataError
 from dqlite_py.client.pragmas import TOO_LARGE
 from dqlite_py.client.statements import quoted, tokens
+from dqlite_py.client.values import Verbatim
 
 if TYPE_CHECKING:
     from dqlite_py.client.connection import Connection
@@ -107,7 +108,8 @@ def through(connection: Connection) -> Query:
     """Return a query function that sees what ``connection`` sees, including uncommitted rows."""
 
     def query(sql: str, parameters: Row) -> Iterator[Row]:
-        with closing(connection.run(connection.session.execute(sql, parameters))) as rows:
+        own = tuple(map(Verbatim, parameters))  # the program's adapters must not change them
+        with closing(connection.run(connection.session.execute(sql, own))) as rows:
             while page := connection.run(rows.take(_PAGE_ROWS)):
                 yield from page
 
@@ -163,11 +165,14 @@ def matching(query: Query, pattern: str) -> list[str]:
 def _chosen(
     query: Query, schema: list[_Object], names: Sequence[str], *, whole: bool
 ) -> list[_Object]:
-    existing = {entry.name.lower() for entry in schema}
+    existing = {lexer.folded(entry.name) for entry in schema}
     wanted: set[str] = set()
     for name in names:
-        wanted.update(map(str.lower, [name] if name.lower() in existing else matching(query, name)))
-    return [entry for entry in schema if (entry.table if whole else entry.name).lower() in wanted]
+        found = [name] if lexer.folded(name) in existing else matching(query, name)
+        wanted.update(map(lexer.folded, found))
+    return [
+        entry for entry in schema if lexer.folded(entry.table if whole else entry.name) in wanted
+    ]
 
 
 def _terminated(sql: str) -> str:

@@ -12,7 +12,7 @@ from typing import Any
 from dqlite_py import lexer
 from dqlite_py.client.exceptions import OperationalError
 from dqlite_py.client.rows import CHANGES, INSERTS, Rows
-from dqlite_py.client.statements import remembered
+from dqlite_py.client.statements import remembered, require_single
 from dqlite_py.pb import sql_pb2
 
 # Pragmas that say how its statements work; all but the first are off unless asked for.
@@ -78,6 +78,7 @@ class Kept:
         name, value = parted(sql)
         if name != QUERY_ONLY and name not in SWITCHES:
             return None
+        require_single(sql)
         if value is None:
             if name == SWITCHES[0] and not self.state.HasField("foreign_keys"):
                 return None

@@ -63,6 +63,8 @@ class Rows:
         Raises OperationalError if the way to the server broke, or what fits the statement's error:
         rows taken before are void then.
         """
+        if count is not None and count < 0:  # as in sqlite3's fetchmany()
+            count = None
         await self.arrive(count)
         here = self._here
         if count is None or count >= len(here):

@@ -173,6 +173,7 @@ class Session:
         verb = statements.verb(sql)
         if verb in CONTROL:
             self._check_open()
+            statements.control(sql)
             if verb == "BEGIN":
                 self.trace(sql)
             await CONTROL[verb](self)
@@ -189,6 +190,8 @@ class Session:
             self.trace(sql)
             wanted = self.consistency if consistency is None else Consistency.parse(consistency)
             return await self._query(statement, wanted)
+        if verb in SAVEPOINTS:
+            return of_result(await self._guarded(self._run_savepoint(statement)), verb)
         if not reads:
             self.kept.check_writes()
         return of_result(await self._guarded(self._run(verb, [statement])), verb)
@@ -217,7 +220,7 @@ class Session:
         """Run one statement for each of ``runs``, all of them or none, in few requests."""
         self._check_usable()
         verb = statements.verb(sql)
-        if verb in CONTROL or statements.reads(sql):
+        if verb in CONTROL or verb in SAVEPOINTS or statements.reads(sql):
             raise ProgrammingError("executemany() is for statements that write")
         self.kept.check_writes()
         pieces = list(_pieces(sql, runs))
@@ -460,18 +463,32 @@ class Session:
         if self._transaction is not None:
             self._transaction.end()
 
-    async def _run(self, verb: str, pieces: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
-        """Run one statement, its parameters in pieces, and add up what it changed."""
-        if self._transaction is None and verb == "SAVEPOINT":
+    async def _run_savepoint(self, statement: sql_pb2.Statement) -> sql_pb2.Result:
+        """Run SAVEPOINT, RELEASE or ROLLBACK TO, which may begin or end the transaction."""
+        control = statements.control(statement.sql)
+        begins = self._transaction is None
+        if begins and control.verb != "SAVEPOINT":
+            text = f"no such savepoint: {control.savepoint}"
+            raise OperationalError(text, ERROR, "SQLITE_ERROR")
+        if control.verb == "RELEASE" and self._is_outermost(control.key):
+            await self.commit()  # refused, it stays open with its savepoint
+            return sql_pb2.Result()
+        if begins:
             await self.begin()
             if self.release_commits or self.autocommit:
                 self._savepoints = []
-        if self._transaction is None and verb in SAVEPOINTS:
-            text = f"no such savepoint: {statements.savepoint(pieces[0].sql)}"
-            raise OperationalError(text, ERROR, "SQLITE_ERROR")
-        if verb == "RELEASE" and self._is_outermost(statements.savepoint(pieces[0].sql)):
-            await self.commit()  # refused, it stays open with its savepoint
-            return sql_pb2.Result()
+        try:
+            result = await self._run(control.verb, [statement])
+        except Error:
+            if begins:  # or later autocommit writes would join a transaction that is never ended
+                await self.rollback()
+            raise
+        if self._savepoints is not None:
+            _follow(control.verb, control.key, self._savepoints)
+        return result
+
+    async def _run(self, verb: str, pieces: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
+        """Run one statement, its parameters in pieces, and add up what it changed."""
         begins = self._transaction is None and self._begins(verb, pieces[0].sql)
         if begins:
             self.trace("BEGIN")
@@ -485,8 +502,6 @@ class Session:
             self.kept.refused(verb)
             raise
         self.kept.ran(verb, result)
-        if self._savepoints is not None and verb in SAVEPOINTS:
-            _follow(verb, statements.savepoint(pieces[0].sql), self._savepoints)
         return result
 
     async def _alone(self, pieces: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:

@@ -12,7 +12,9 @@ from itertools import pairwise
 from typing import TypeVar
 
 from dqlite_py import lexer
+from dqlite_py.client.exceptions import OperationalError, ProgrammingError
 from dqlite_py.lexer import split as split  # also imported from here
+from dqlite_py.transaction_control import Control, control_of
 
 READS = {"SELECT", "VALUES", "EXPLAIN"}
 AFTER_WITH = READS | {"INSERT", "REPLACE", "UPDATE", "DELETE"}
@@ -86,10 +88,24 @@ def parameter_names(sql: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(names))
 
 
-def savepoint(sql: str) -> str:
-    """Return the name in SAVEPOINT or RELEASE [SAVEPOINT], in small letters and without quotes."""
-    words = [word for word in tokens(sql) if word != ";"]
-    return words[-1].strip("'\"`[]").lower()
+def require_single(sql: str) -> str:
+    """Return the only statement in ``sql``. Raises ProgrammingError if there are several."""
+    first, *others = split(sql)
+    if others:
+        raise ProgrammingError("You can only execute one statement at a time.")  # sqlite3's text
+    return first
+
+
+@remembered
+def control(sql: str) -> Control:
+    """Parse a transaction control statement, which the driver may carry out without SQLite.
+
+    Raises ProgrammingError for several statements, OperationalError for a syntax error.
+    """
+    parsed = control_of(require_single(sql))
+    if parsed is None:
+        raise OperationalError(f"syntax error in {sql.strip():.100}", 1, "SQLITE_ERROR")
+    return parsed
 
 
 def quoted(name: str) -> str:

@@ -127,7 +127,7 @@ def shape(
 
     def value(found: Any, converter: Callable[[bytes], Any] | None) -> Any:
         if converter is not None and found is not None:
-            if found == b"":
+            if found in (b"", ""):
                 return None  # as in sqlite3
             return converter(found if isinstance(found, bytes) else str(found).encode())
         if isinstance(found, str) and text_factory is not str:

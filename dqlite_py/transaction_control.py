@@ -1,0 +1,68 @@
+"""Parser for BEGIN, COMMIT, ROLLBACK and savepoint statements.
+
+The driver and the HTTP API carry these out themselves, so they must read them as SQLite does.
+"""
+
+from __future__ import annotations
+
+import re
+from itertools import islice
+from typing import Final, Literal, NamedTuple
+
+from dqlite_py import lexer
+
+Verb = Literal["BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "ROLLBACK TO"]
+
+_CONTROL_WORDS_MAX: Final = 8
+MAY_CONTROL: Final = re.compile(
+    rf"{lexer.BLANK}*+(?:begin|commit|end|rollback|savepoint|release)\b", re.IGNORECASE | re.DOTALL
+)
+# To SQLite, a dollar sign and every character beyond ASCII are parts of a word.
+_WORD: Final = r"[\w$\x80-\U0010ffff]"
+# The grammar applies to a statement's tokens, joined by NUL.
+_NAME: Final = rf"""(?:(?![0-9$]){_WORD}+|"[^\0]*"|'[^\0]*'|`[^\0]*`|\[[^\0]*\])"""
+_TRANSACTION: Final = rf"(?:\0transaction(?:\0(?!to\b){_NAME})?)?"
+_SYNTAX: Final[dict[Verb, str]] = {
+    "BEGIN": rf"begin(?:\0(?:deferred|immediate|exclusive))?{_TRANSACTION}()",
+    "COMMIT": rf"(?:commit|end){_TRANSACTION}()",
+    "ROLLBACK": rf"rollback{_TRANSACTION}()",
+    "SAVEPOINT": rf"savepoint\0({_NAME})",
+    "RELEASE": rf"release(?:\0savepoint)?\0({_NAME})",
+    "ROLLBACK TO": rf"rollback{_TRANSACTION}\0to(?:\0savepoint)?\0({_NAME})",
+}
+_GRAMMAR: Final = {verb: re.compile(syntax, re.IGNORECASE) for verb, syntax in _SYNTAX.items()}
+TOKEN: Final = re.compile(
+    rf"(?P<numbered>\?\d*)|(?P<named>[:@$]{_WORD}+)|(?![\s\ufeff]){_WORD}+|{lexer.TOKEN.pattern}",
+    re.DOTALL,
+)
+
+
+class Control(NamedTuple):
+    """A statement that begins or ends a transaction or a savepoint."""
+
+    verb: Verb
+    savepoint: str  # without quotes; empty if the statement names none
+
+    @property
+    def key(self) -> str:
+        """The name by which SQLite finds the savepoint."""
+        return lexer.folded(self.savepoint)
+
+
+def control_of(sql: str) -> Control | None:
+    """Parse transaction control. Returns None for other statements and for syntax errors."""
+    if not MAY_CONTROL.match(sql):
+        return None
+    tokens = (token.group() for token in TOKEN.finditer(sql))
+    words = (token for token in tokens if not lexer.is_blank(token))
+    text = "\0".join(islice(words, _CONTROL_WORDS_MAX)).removesuffix("\0;")
+    for verb, grammar in _GRAMMAR.items():
+        if parsed := grammar.fullmatch(text):
+            return Control(verb, _unquoted(parsed[1]))
+    return None
+
+
+def _unquoted(name: str) -> str:
+    if name.startswith(("'", '"', "`")):
+        return name[1:-1].replace(name[0] * 2, name[0])
+    return name[1:-1] if name.startswith("[") else name
