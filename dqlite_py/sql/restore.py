@@ -297,7 +297,7 @@ def _replacement(
     work.begin()
     if work.stopped or _page_size(session) != upload.page_size:
         raise refused(ERROR, "the restore was cancelled, or the database was created again")
-    size_bytes = image.take_over_state(session, newest)
+    size_bytes = image.take_over_state(session)
     if database.quota_bytes and size_bytes > max(database.quota_bytes, database.size_bytes):
         sizes = f"it needs {size_bytes} bytes, and the database may have {database.quota_bytes}"
         raise refused(FULL, f"{sizes}; raise the quota first")

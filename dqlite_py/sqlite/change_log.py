@@ -59,9 +59,7 @@ _COLUMNS: Final = """SELECT t.name, t.wr, c.name, c.hidden, c.pk
     AND t.name NOT GLOB '_dqlite_*' ORDER BY t.name, c.cid"""
 _KEY_INDEX: Final = "SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'"
 _SHADOWS: Final = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'shadow'"
-_CREATES: Final = re.compile(
-    r"(?:\s|--[^\n]*\n|/\*.*?\*/)*+create\s+table\b", re.IGNORECASE | re.DOTALL
-)
+_CREATES: Final = re.compile(rf"{BLANK}create{BLANK}table\b", re.IGNORECASE | re.DOTALL)
 _SWITCH: Final = re.compile(
     rf"{BLANK}pragma\s+(?:main\s*\.\s*)?"
     r"change_log\s*(?:=\s*|\(\s*)['\"]?(\w+)['\"]?\s*+\)?[\s;]*",
@@ -297,6 +295,21 @@ class ChangeLog:
                     return
         except UnicodeDecodeError:
             self._tell_reread(table.name)
+
+    def write_restore(self, replaced: ChangeLog) -> None:
+        """Record, as one transaction, that this database replaces the one of ``replaced``.
+
+        The old schema is dropped and the new one created. Rows are not listed: every table gets a
+        "reread", which also reaches consumers that ignore schema changes.
+        """
+        for (kind, name), (table, _) in reversed(replaced._objects.items()):
+            sql = f"DROP {kind.upper()} IF EXISTS {quoted(name)}"
+            self._changes.append(self._pack(("schema", sql, [table])))
+        tables_first = sorted(self._objects.items(), key=lambda item: item[0][0] != "table")
+        self._changes += [self._pack(("schema", sql, [table])) for _, (table, sql) in tables_first]
+        for name in self._tables:
+            self._tell_reread(name)
+        self.write(ends=True)
 
     def write(self, *, ends: bool) -> None:
         """Write the changes down; ``ends`` says that their transaction ends with them."""

@@ -78,9 +78,10 @@ def doubtful(session: Connection) -> list[Doubtful]:
         made = {column.lower() for column, _, hidden in columns if hidden in (2, 3)}
         texts = {column.lower(): _is_text(kind) for column, kind, _ in columns}
         words = [one.group().strip('"`[]').lower() for one in lexer.tokens(sql or "")]
-        if sql and made.isdisjoint(words) and _is_sure(words[words.index("on") + 2 :], texts):
+        uses_generated = not sql or not made.isdisjoint(words)
+        if not uses_generated and _is_sure(words[words.index("on") + 2 :], texts):
             continue
-        stored = [column for column, _, hidden in columns if hidden == 3]
+        stored = [column for column, _, hidden in columns if hidden == 3 and uses_generated]
         terms = tuple((column, _term(table_sql, column)) for column in stored)
         found.append(Doubtful(name, table, root_page, sql, terms))
     return found
@@ -235,7 +236,7 @@ def _compute_again(
     Else an index that is right on them would not be after the next change of another column.
     Returns how much that may have changed, and why it can not be.
     """
-    stored = indexes[0].stored if indexes else ()
+    stored = next((index.stored for index in indexes if index.stored), ())
     if not stored:
         return 0, ""
     where = " OR ".join(f"{quoted(column)} IS NOT ({term})" for column, term in stored)

@@ -19,7 +19,7 @@ import apsw
 
 from dqlite_py import lexer
 from dqlite_py.records import dataclass
-from dqlite_py.sqlite import btrees, change_log, renewal
+from dqlite_py.sqlite import btrees, renewal
 from dqlite_py.sqlite.btrees import BTree, Connection, SchemaRow
 from dqlite_py.sqlite.guard import OURS, Guard
 from dqlite_py.sqlite.integrity import table_problems
@@ -53,7 +53,7 @@ _FTS5_INDEX_TABLES: Final = {
     "_idx": "(segid, term, pgno, PRIMARY KEY(segid, term)) WITHOUT ROWID",
 }
 _KEPT_OBJECTS: Final = f"""SELECT type, name, sql FROM sqlite_schema
-    WHERE tbl_name GLOB '{OURS}*' AND tbl_name NOT GLOB '{OURS}changes*'
+    WHERE tbl_name GLOB '{OURS}*'
     AND tbl_name NOT GLOB '{renewal.STAMP}*' AND sql NOT NULL ORDER BY type <> 'table'"""  # noqa: S608
 
 
@@ -186,15 +186,14 @@ class Image:
                     file.pwrite(header[where], where.start)
 
     # --- while the restore has the writer -------------------------------------------------------
-    def take_over_state(self, session: Connection, newest: int) -> int:
+    def take_over_state(self, session: Connection) -> int:
         """Give ``PREPARED`` the server's own state of the database; return its size in bytes.
 
-        Idempotency keys are kept. The change log keeps its setting and restarts behind log entry
-        ``newest``, so a feed that was following must reread. Raises StatementError, or apsw.Error
-        if ``session``, the writer of the database, fails.
+        Idempotency keys and the change log are kept, and the restore is appended to that log.
+        Raises StatementError, or apsw.Error if ``session``, the writer of the database, fails.
         """
         objects = session.execute(_KEPT_OBJECTS).fetchall()
-        ((kept_bytes,),) = session.execute(change_log.ASKS).fetchall()
+        old_log = Guard.of(session).log_of(session)
         with self._connect(PREPARED) as target:
             with refusing():
                 target.execute("BEGIN")
@@ -204,7 +203,8 @@ class Image:
                 if kind == "table":
                     _copy_rows(session, target, name)
             with refusing():
-                change_log.switch(target, kept_bytes, newest)
+                if old_log is not None and (log := Guard.of(target).log_of(target)) is not None:
+                    log.write_restore(old_log)
                 target.execute("COMMIT")
                 return self._size_bytes()
 
@@ -269,13 +269,13 @@ def _check_fts5_tables(rows: Sequence[SchemaRow]) -> None:
     """
     definitions: dict[str, list[list[str]]] = {}  # of a table, its indexes and its triggers
     for row in rows:
-        definitions.setdefault(row.table.lower(), []).append(_words(row.sql))
+        definitions.setdefault(lexer.folded(row.table), []).append(_words(row.sql))
     for row in rows:
         words = [] if row.root_page else _words(row.sql)
         if words[1:2] != ["virtual"] or words[words.index("using") + 1].strip("'\"`[]") != "fts5":
             continue
         for suffix, columns in _FTS5_INDEX_TABLES.items():
-            found = definitions.get(row.name.lower() + suffix, [])
+            found = definitions.get(lexer.folded(row.name) + suffix, [])
             if [definition[3:] for definition in found] != [_words(columns)]:
                 raise _damaged(f"the shadow table {row.name}{suffix} is missing or altered")
 
@@ -289,7 +289,7 @@ def _check_tables(source: Connection, trees: Sequence[BTree]) -> _Findings:
     for table in (tree.row.name for tree in trees if tree.row.kind == "table"):
         problems = table_problems(source, table)
         if problems is None:
-            findings.unchecked.add(table.lower())
+            findings.unchecked.add(lexer.folded(table))
             continue
         indexes = version_dependent.get(table, [])
         for problem in problems:
@@ -299,7 +299,7 @@ def _check_tables(source: Connection, trees: Sequence[BTree]) -> _Findings:
         if problems:
             findings.stale_indexes += indexes
         if len(problems) >= _PROBLEMS_MAX:
-            findings.unchecked.add(table.lower())
+            findings.unchecked.add(lexer.folded(table))
     return findings
 
 
@@ -313,12 +313,12 @@ def _check_btrees(source: Connection, trees: Sequence[BTree], unchecked: set[str
     ((problem,),) = source.execute("PRAGMA quick_check(1)").fetchall()
     if problem.startswith(_STRUCTURAL):
         raise _damaged(problem)
-    tables = {tree.row.name.lower(): tree for tree in trees if tree.row.kind == "table"}
+    tables = {lexer.folded(tree.row.name): tree for tree in trees if tree.row.kind == "table"}
     for tree in trees:
-        table = tables.get(tree.row.table.lower())
+        table = tables.get(lexer.folded(tree.row.table))
         if table is None:
             raise _damaged(f"{tree.row.name} belongs to a table that does not exist")
-        must_scan = tree is table or table.row.name.lower() in unchecked
+        must_scan = tree is table or lexer.folded(table.row.name) in unchecked
         if must_scan and btrees.has_bad_record(source, tree, table):
             raise _damaged(f"{tree.row.kind} {tree.row.name} has an invalid record")
 

@@ -13,7 +13,6 @@ import pytest
 from dqlite_py.errors import DatabaseNotFound, NoLeader, TooManyRequests
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.export import RESERVED_BYTES
-from dqlite_py.sql.feed import NotKept
 from dqlite_py.sql.restore import IDLE_S, UPLOADS_MAX
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.restore import PREPARED, UPLOAD, Image
@@ -92,7 +91,7 @@ def test_idempotency_keys_are_those_of_the_destination(tmp_path: Path) -> None:
     play_restore(tmp_path, scene)
 
 
-def test_a_feed_is_told_to_reread_and_its_positions_grow(tmp_path: Path) -> None:
+def test_a_feed_is_told_to_reread_after_a_restore_and_goes_on(tmp_path: Path) -> None:
     async def scene(cluster) -> None:
         leader = leader_of(cluster)
         feeds = others_than(cluster, leader)[0].sql.feeds
@@ -106,11 +105,15 @@ def test_a_feed_is_told_to_reread_and_its_positions_grow(tmp_path: Path) -> None
             await restored(leader, content)
             assert (await query(cluster.members[0], "PRAGMA change_log"))[0] == [2_000_000]
             await cluster.settle()
-            with pytest.raises(NotKept) as refusal:
-                await follower.read(None)
-            assert refusal.value.position > before.position
+            (restore,) = await follower.read(None)
+            assert restore.position > before.position
+            drop, create, reread = restore.changes
+            assert drop == {"op": "schema", "sql": 'DROP TABLE IF EXISTS "t"', "tables": ["t"]}
+            assert create["sql"].startswith("CREATE TABLE t(")
+            assert reread == {"op": "reread", "table": "t"}
             await execute(leader, "INSERT INTO t VALUES (2)")
-            (event,) = await feeds.follow(NAME, (), refusal.value.position).read(None)
+            await follower.catch_up()
+            (event,) = await follower.read(None)
             assert [change["new"]["a"] for change in event.changes] == [2]
         await execute(leader, "PRAGMA change_log=OFF")
         await restored(leader, backup)
