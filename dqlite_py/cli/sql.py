@@ -370,7 +370,8 @@ def read(shell: Shell, path: str) -> None:
                 raise click.ClickException(f"{path}: {error}") from None
             return
         decides = any(statements.verb(text) in TRANSACTIONS for _, text in whole(file))
-    connection.commit()
+    if connection.in_transaction:
+        connection.commit()
     with open(path, encoding=encoding) as file:
         try:
             for number, text in together(whole(file)):

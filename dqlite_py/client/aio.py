@@ -34,7 +34,7 @@ class AsyncConnection:
 
     async def set_autocommit(self, value: int) -> None:
         """Change ``autocommit``; to True commits what is open."""
-        if value is True and not self.session.autocommit:
+        if value is True and not self.session.autocommit and self.in_transaction:
             await self.commit()
         self.session.set_control(value)
 

@@ -98,7 +98,7 @@ class Connection:
 
     @autocommit.setter
     def autocommit(self, value: int) -> None:
-        if value is True and not self.session.autocommit:
+        if value is True and not self.session.autocommit and self.in_transaction:
             self.commit()
         self.session.set_control(value)
 
@@ -114,7 +114,7 @@ class Connection:
     @isolation_level.setter
     def isolation_level(self, value: str | None) -> None:
         level = self.session.settings.with_changes(isolation_level=value).isolation_level
-        if level is None and not self.session.autocommit:
+        if level is None and not self.session.autocommit and self.in_transaction:
             self.commit()
         self.session.autocommit, self.session.isolation_level = level is None, level
 

@@ -25,7 +25,7 @@ class Rows:
     ``description`` is None if it has no columns.
     """
 
-    __slots__ = ("_here", "_stream", "changed", "description", "last_insert_rowid")
+    __slots__ = ("_failure", "_here", "_stream", "changed", "description", "last_insert_rowid")
 
     def __init__(
         self,
@@ -48,6 +48,7 @@ class Rows:
         self.last_insert_rowid = last_insert_rowid
         self._here = deque(rows)
         self._stream = stream
+        self._failure = ""  # once the stream has broken, every fetch fails
 
     @classmethod
     def found(cls, description: Description, rows: Iterable[tuple[Any, ...]]) -> Rows:
@@ -75,6 +76,8 @@ class Rows:
 
     async def arrive(self, count: int | None = None) -> None:
         """Wait until ``count`` rows, or all, are here. Raises as ``take`` does."""
+        if self._failure:
+            raise OperationalError(self._failure)
         while self._stream is not None and (count is None or len(self._here) < count):
             try:
                 await self._receive(self._stream)
@@ -89,7 +92,7 @@ class Rows:
 
     def rest_here(self) -> list[tuple[Any, ...]] | None:
         """Return all rows that are left if they have arrived already."""
-        if self._stream is not None:
+        if self._stream is not None or self._failure:
             return None
         rest = list(self._here)
         self._here.clear()
@@ -110,8 +113,8 @@ class Rows:
             raise interrupted() from None
         except CallFailed as failure:
             self.close()
-            why = failure.detail or failure.code
-            raise OperationalError(f"the rows broke off, read again: {why}") from None
+            self._failure = f"the rows broke off, read again: {failure.detail or failure.code}"
+            raise OperationalError(self._failure) from None
         if response is None:
             self._stream = None
         elif response.HasField("error"):

@@ -11,6 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, TypeVar
 from uuid import uuid4
@@ -109,6 +110,8 @@ class Session:
         # the outermost savepoint does not commit, although it does in sqlite3.
         self.release_commits = True
         self._transaction: Transaction | None = None
+        # Why the last commit failed, until the next statement or rollback.
+        self._commit_failure: Error | None = None
         self._savepoints: list[str] | None = None  # that are open, if one has begun it
         self._reads = Reads()  # which the transaction to come rests on
         self._rests_on = Reads()  # and the open one
@@ -158,6 +161,8 @@ class Session:
 
     async def execute(self, sql: str, values: Values, consistency: str | None = None) -> Rows:
         """Run one statement once."""
+        if self._commit_failure is not None and statements.verb(sql) not in {"COMMIT", "END"}:
+            self._commit_failure = None
         repeated = self._repeated.get(sql)
         if repeated is not None and self._reads_alone():
             wanted = self.consistency if consistency is None else Consistency.parse(consistency)
@@ -378,8 +383,11 @@ class Session:
         """Commit the transaction if there is one. Raises as ``Transaction.commit`` does.
 
         An interrupted call leaves the transaction in place, so that a retry reports its outcome.
+        A retry of a call that failed raises the same error: it must not look like a success.
         """
         self._check_open()
+        if self._transaction is None and self._commit_failure is not None:
+            raise copy(self._commit_failure)
         self._reads = Reads()
         if self._transaction is not None:
             self.trace("COMMIT")
@@ -403,9 +411,9 @@ class Session:
                 with suppress(TransactionLost):  # it stays lost, and the caller must roll back
                     await self._anew(transaction)
             raise
-        except Error:
+        except Error as error:
             transaction.end()
-            self._transaction = None
+            self._transaction, self._commit_failure = None, copy(error)  # without its traceback
             raise
         self._transaction = None
         self.kept.committed(transaction.version, version)
@@ -426,7 +434,7 @@ class Session:
     async def rollback(self) -> None:
         """Undo the transaction if there is one, unless an interrupted commit has taken effect."""
         self._check_open()
-        self._reads = Reads()
+        self._reads, self._commit_failure = Reads(), None
         transaction, self._transaction = self._transaction, None
         if transaction is not None:
             try:
@@ -695,6 +703,7 @@ class Session:
 
     def _check_usable(self) -> None:
         self._check_open()
+        self._commit_failure = None
         if self._transaction is None:
             return
         if self._transaction.lost:

@@ -301,7 +301,7 @@ class InsideSession(Session):
         return None
 
     def _reads_here(self, sql: str, wanted: str) -> bool:
-        if self.closed or self.in_transaction or self._member.is_elsewhere:
+        if self.closed or self.in_transaction or self._commit_failure or self._member.is_elsewhere:
             return False
         if not self.autocommit:
             if self.isolation_level == "IMMEDIATE":

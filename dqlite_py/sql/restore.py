@@ -303,7 +303,8 @@ def _replacement(
         raise refused(FULL, f"{sizes}; raise the quota first")
     if size_bytes > held.max_replacement_bytes:
         sizes = f"it needs {_mib(size_bytes)}, and the limit is {_mib(held.max_replacement_bytes)}"
-        raise refused(TOO_LARGE, f"{sizes} while a server is missing or older")
+        remedy = "Run `dqlite-py status --cluster`, then start, upgrade or remove that server"
+        raise refused(TOO_LARGE, f"{sizes} while a server is missing or older", remedy)
     return Outcome(pb.ExecuteResponse(), writes=True, tables=None), image.pages
 
 

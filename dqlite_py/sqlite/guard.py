@@ -341,8 +341,8 @@ def _judge_pragma(name: str, argument: str) -> str:
     if not argument or name in _QUESTIONS or name in _CHANGES or (name, argument) == _AS_IT_IS:
         return ""
     if name in _STATES:
-        over_http = f", over HTTP by `{name}={argument}` in its URL" if name == _STATES[0] else ""
-        return f"PRAGMA {name} is of a connection: the call says it{over_http}"
+        over_http = f", or add `{name}={argument}` to the HTTP URL" if name == _STATES[0] else ""
+        return f"PRAGMA {name} is a connection setting: use the driver{over_http}"
     if name == "writable_schema":
         return f"{name} is set by the server: if a dump has it, `.restore FILE` takes the database"
     return f"PRAGMA {name} is unknown, or set by the server on a replicated database"

@@ -52,20 +52,24 @@ _FTS5_INDEX_TABLES: Final = {
     "_data": "(id INTEGER PRIMARY KEY, block BLOB)",
     "_idx": "(segid, term, pgno, PRIMARY KEY(segid, term)) WITHOUT ROWID",
 }
+_SALVAGE: Final = "Use another backup, or salvage the file with `.recover` in sqlite3"
+_REMOVE: Final = "Drop the affected index or constraint from a copy of the file"
 _KEPT_OBJECTS: Final = f"""SELECT type, name, sql FROM sqlite_schema
     WHERE tbl_name GLOB '{OURS}*'
     AND tbl_name NOT GLOB '{renewal.STAMP}*' AND sql NOT NULL ORDER BY type <> 'table'"""  # noqa: S608
 
 
-def refused(code: int, reason: str) -> StatementError:
+def refused(code: int, reason: str, remedy: str = "") -> StatementError:
     """Return the error for a restore that has changed nothing."""
     message = f"cannot restore the file: {reason}. The database is unchanged"
+    if remedy:
+        message += f". {remedy}"
     return StatementError(code=code, message=message, statement=0, offset=-1)
 
 
 def _damaged(detail: str) -> StatementError:
     detail = " ".join(detail.removeprefix(_STRUCTURAL).split("\n", 2)[:2]).strip()
-    return refused(apsw.SQLITE_CORRUPT, f"it is damaged ({detail})")
+    return refused(apsw.SQLITE_CORRUPT, f"it is damaged ({detail})", _SALVAGE)
 
 
 @contextmanager
@@ -82,7 +86,8 @@ def refusing() -> Iterator[None]:
         raise refused(apsw.SQLITE_INTERRUPT, reason) from error
     except (apsw.CorruptError, apsw.NotADBError) as error:
         if "malformed database schema" in str(error):
-            raise refused(apsw.SQLITE_CORRUPT, f"the server cannot load it ({error})") from error
+            reason = f"the server cannot load its schema ({error})"
+            raise refused(apsw.SQLITE_CORRUPT, reason, _REMOVE) from error
         raise _damaged(str(error)) from error
     except apsw.Error as error:
         raise refused(getattr(error, "result", apsw.SQLITE_ERROR), str(error)) from error
@@ -158,7 +163,7 @@ class Image:
                 page_count = -(-size_bytes // page_size)  # written by SQLite before 3.7.0
             if size_bytes < page_count * page_size:
                 detail = f"{size_bytes} of {page_count * page_size} bytes"
-                raise refused(apsw.SQLITE_CORRUPT, f"it is truncated ({detail})")
+                raise refused(apsw.SQLITE_CORRUPT, f"it is truncated ({detail})", _SALVAGE)
             if header[_JOURNAL_FORMAT] == _WAL:  # an upload comes without a -wal file
                 file.pwrite(_ROLLBACK_JOURNAL, _JOURNAL_FORMAT.start)
         return header
@@ -329,7 +334,7 @@ def _converting() -> Iterator[None]:
         yield
     except (apsw.SQLError, apsw.ConstraintError, apsw.TooBigError) as error:
         reason = f"it must be converted from UTF-16 or reindexed, which failed ({error})"
-        raise refused(apsw.SQLITE_ERROR, reason) from error
+        raise refused(apsw.SQLITE_ERROR, reason, _REMOVE) from error
 
 
 def _rebuild_indexes(target: Connection, names: Sequence[str]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 from contextlib import closing
 
@@ -103,3 +104,26 @@ def test_a_restore_keeps_names_that_differ_in_case_and_stored_columns(url):
         connection.restore(source)
         for sql in ("SELECT * FROM Ü", "SELECT * FROM ü", "SELECT * FROM t"):
             assert connection.execute(sql).fetchall() == source.execute(sql).fetchall()
+
+
+def test_a_repeated_commit_or_fetch_does_not_succeed_after_a_timeout(url):
+    endless = "WITH RECURSIVE n(i) AS (VALUES (0) UNION ALL SELECT i + 1 FROM n)"
+
+    async def scenario():
+        async with dqlite_py.aconnect(url) as connection:
+            await connection.execute("CREATE TABLE t(a)")
+            await connection.execute(INSERT)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(connection.execute(f"{endless} SELECT max(i) FROM n"), 0.05)
+            for _ in range(3):
+                with pytest.raises(dqlite_py.TransactionLost):
+                    await connection.commit()
+            cursor = await connection.execute(f"{endless} SELECT i FROM n")
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(cursor.fetchall(), 0.05)
+            for _ in range(3):
+                with pytest.raises(dqlite_py.OperationalError):
+                    await cursor.fetchall()
+            await connection.commit()  # a later statement has cleared the error
+
+    asyncio.run(scenario())

@@ -251,7 +251,7 @@ def test_foreign_keys_hold_for_who_asks_for_them(server: str) -> None:
     said = [f"PRAGMA foreign_keys={word}" for word in ("OFF", "on")]
     off, on = ask(server, "/db/execute", said).results
     assert "error" not in off
-    assert "`foreign_keys=on` in its URL" in on["error"]
+    assert "`foreign_keys=on` to the HTTP URL" in on["error"]
     assert "error" not in ask(server, "/db/execute?foreign_keys=on", said[1:]).results[0]
 
 

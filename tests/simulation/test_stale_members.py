@@ -105,6 +105,45 @@ async def change_auth(member: ServedReplica, *requests: Any, token: str = "") ->
         await member.call(f"Auth/{method}", request, token)
 
 
+def database_rows(insert, inserted, position):
+    missing = errors.DatabaseNotFound
+    return [
+        Row("SQL/CreateDatabase", pb.CreateDatabaseRequest(name="gone-1")),
+        Row("SQL/CreateDatabase", pb.CreateDatabaseRequest(name="gone-2", if_absent=True)),
+        Row("SQL/CreateDatabase", pb.CreateDatabaseRequest(name="new"), errors.DatabaseExists),
+        Row("SQL/DropDatabase", pb.DropDatabaseRequest(name="new-1")),
+        Row("SQL/DropDatabase", pb.DropDatabaseRequest(name="new-2", if_exists=True)),
+        Row("SQL/DropDatabase", pb.DropDatabaseRequest(name="gone"), missing),
+        Row("SQL/SetQuota", pb.SetQuotaRequest(name="new", quota_bytes=1 << 30)),
+        Row("SQL/SetQuota", pb.SetQuotaRequest(name="gone"), missing),
+        Row("SQL/Execute", execute("new", "SELECT 1"), succeeded),
+        Row("SQL/Execute", execute("gone", "SELECT 1"), missing),
+        Row("SQL/Execute", execute("kept", "DELETE FROM later"), succeeded),
+        Row("SQL/Execute", insert, lambda got: got.results == inserted.results),
+        Row("SQL/Execute", execute("kept", "SELECT 1", "0:insert"), errors.RequestRefused),
+        Row("SQL/Execute", execute("etcd", "DROP INDEX added"), succeeded),
+        Row("SQL/Execute", execute("etcd", "CREATE INDEX dropped ON kv (trim(key))"), succeeded),
+        Row("SQL/Transact", begin("new-3"), lambda got: got.open),
+        Row("SQL/Transact", begin("gone"), missing),
+        Row("SQL/Transact", begin("kept", "0:insert"), errors.RequestRefused),
+        Row("SQL/Query", query("new"), succeeded),
+        Row("SQL/Query", query("gone"), missing),
+        Row("SQL/Read", query("kept", "SELECT * FROM later"), succeeded),
+        Row("SQL/Read", query("gone"), missing),
+        Row("SQL/Backup", pb.BackupRequest(database="new"), lambda got: got.data),
+        Row("SQL/Backup", pb.BackupRequest(database="gone"), missing),
+        Row("SQL/Restore", restore("new-4"), succeeded),
+        Row("SQL/Restore", restore("gone"), missing),
+        Row("SQL/Changes", pb.ChangesRequest(database="new")),
+        Row("SQL/Changes", pb.ChangesRequest(database="new", since=position)),
+        Row(
+            "SQL/ListDatabases",
+            pb.ListDatabasesRequest(),
+            lambda got: {one.name for one in got.databases} & {"new", "gone"} == {"new"},
+        ),
+    ]
+
+
 async def databases(leader: ServedReplica) -> Change:
     await create(leader, "gone", "gone-1", "gone-2", "kept")
     await leader.call("SQL/Execute", execute("kept", "CREATE TABLE t(a)"))
@@ -124,44 +163,7 @@ async def databases(leader: ServedReplica) -> Change:
         ):
             assert succeeded(await member.call("SQL/Execute", request))
         position = (await member.call("SQL/Changes", pb.ChangesRequest(database="new"))).position
-        missing = errors.DatabaseNotFound
-        return [
-            Row("SQL/CreateDatabase", pb.CreateDatabaseRequest(name="gone-1")),
-            Row("SQL/CreateDatabase", pb.CreateDatabaseRequest(name="gone-2", if_absent=True)),
-            Row("SQL/CreateDatabase", pb.CreateDatabaseRequest(name="new"), errors.DatabaseExists),
-            Row("SQL/DropDatabase", pb.DropDatabaseRequest(name="new-1")),
-            Row("SQL/DropDatabase", pb.DropDatabaseRequest(name="new-2", if_exists=True)),
-            Row("SQL/DropDatabase", pb.DropDatabaseRequest(name="gone"), missing),
-            Row("SQL/SetQuota", pb.SetQuotaRequest(name="new", quota_bytes=1 << 30)),
-            Row("SQL/SetQuota", pb.SetQuotaRequest(name="gone"), missing),
-            Row("SQL/Execute", execute("new", "SELECT 1"), succeeded),
-            Row("SQL/Execute", execute("gone", "SELECT 1"), missing),
-            Row("SQL/Execute", execute("kept", "DELETE FROM later"), succeeded),
-            Row("SQL/Execute", insert, lambda got: got.results == inserted.results),
-            Row("SQL/Execute", execute("kept", "SELECT 1", "0:insert"), errors.RequestRefused),
-            Row("SQL/Execute", execute("etcd", "DROP INDEX added"), succeeded),
-            Row(
-                "SQL/Execute", execute("etcd", "CREATE INDEX dropped ON kv (trim(key))"), succeeded
-            ),
-            Row("SQL/Transact", begin("new-3"), lambda got: got.open),
-            Row("SQL/Transact", begin("gone"), missing),
-            Row("SQL/Transact", begin("kept", "0:insert"), errors.RequestRefused),
-            Row("SQL/Query", query("new"), succeeded),
-            Row("SQL/Query", query("gone"), missing),
-            Row("SQL/Read", query("kept", "SELECT * FROM later"), succeeded),
-            Row("SQL/Read", query("gone"), missing),
-            Row("SQL/Backup", pb.BackupRequest(database="new"), lambda got: got.data),
-            Row("SQL/Backup", pb.BackupRequest(database="gone"), missing),
-            Row("SQL/Restore", restore("new-4"), succeeded),
-            Row("SQL/Restore", restore("gone"), missing),
-            Row("SQL/Changes", pb.ChangesRequest(database="new")),
-            Row("SQL/Changes", pb.ChangesRequest(database="new", since=position)),
-            Row(
-                "SQL/ListDatabases",
-                pb.ListDatabasesRequest(),
-                lambda got: {one.name for one in got.databases} & {"new", "gone"} == {"new"},
-            ),
-        ]
+        return database_rows(insert, inserted, position)
 
     return change
 
@@ -327,6 +329,39 @@ async def enable_auth(member: ServedReplica) -> None:
     )
 
 
+def user_rows(root, fresh, ended, promoted, demoted):
+    login, denied = rpc.AuthenticateRequest, refusals.PermissionDenied
+    no_user, no_role = refusals.UserNotFound, refusals.RoleNotFound
+    invalid = refusals.InvalidAuthToken
+    revoke_role = rpc.AuthUserRevokeRoleRequest(name="gone", role="writer")
+    revoke_permission = rpc.AuthRoleRevokePermissionRequest(role="gone", key=b"k")
+    new_password = rpc.AuthUserChangePasswordRequest(name="gone", password="new")
+    return [
+        Row("Auth/Authenticate", login(name="admin", password="old"), refusals.WrongPassword),
+        Row("Auth/UserAdd", add_user("new", "new"), refusals.UserAlreadyExists, root),
+        Row("Auth/UserGet", rpc.AuthUserGetRequest(name="new"), token=fresh),
+        Row("Auth/UserList", rpc.AuthUserListRequest(), lambda got: "new" in got.users, root),
+        Row("Auth/UserDelete", rpc.AuthUserDeleteRequest(name="gone"), no_user, root),
+        Row("Auth/UserChangePassword", new_password, no_user, root),
+        Row("Auth/UserGrantRole", grant_role("demoted", "gone"), no_role, root),
+        Row("Auth/UserRevokeRole", revoke_role, no_user, root),
+        Row("Auth/RoleAdd", rpc.AuthRoleAddRequest(name="new"), refusals.AuthRefusal, root),
+        Row("Auth/RoleGet", rpc.AuthRoleGetRequest(role="gone"), no_role, root),
+        Row("Auth/RoleList", rpc.AuthRoleListRequest(), lambda got: "new" in got.roles, root),
+        Row("Auth/RoleDelete", rpc.AuthRoleDeleteRequest(role="gone"), no_role, root),
+        Row("Auth/RoleGrantPermission", grant("gone", b"k"), no_role, root),
+        Row("Auth/RoleRevokePermission", revoke_permission, no_role, root),
+        Row("SQL/Execute", execute("app", "SELECT 1"), succeeded, promoted),
+        Row("SQL/Execute", execute("app", "SELECT 1"), denied, demoted),
+        Row("SQL/Transact", begin("app"), lambda got: got.open, promoted),
+        Row("SQL/Query", query("app"), denied, demoted),
+        Row("KV/Range", rpc.RangeRequest(key=b"k"), invalid, ended),
+        Row("KV/Compact", rpc.CompactionRequest(revision=1), invalid, ended),
+        Row("Auth/UserList", rpc.AuthUserListRequest(), invalid, ended),
+        Row("Auth/AuthDisable", rpc.AuthDisableRequest(), invalid, ended),
+    ]
+
+
 async def users(leader: ServedReplica) -> Change:
     await create(leader, "app")
     await change_auth(
@@ -355,36 +390,7 @@ async def users(leader: ServedReplica) -> Change:
             token=root,
         )
         fresh = await log_in(member, "new", "new")
-        login, denied = rpc.AuthenticateRequest, refusals.PermissionDenied
-        no_user, no_role = refusals.UserNotFound, refusals.RoleNotFound
-        invalid = refusals.InvalidAuthToken
-        revoke_role = rpc.AuthUserRevokeRoleRequest(name="gone", role="writer")
-        revoke_permission = rpc.AuthRoleRevokePermissionRequest(role="gone", key=b"k")
-        new_password = rpc.AuthUserChangePasswordRequest(name="gone", password="new")
-        return [
-            Row("Auth/Authenticate", login(name="admin", password="old"), refusals.WrongPassword),
-            Row("Auth/UserAdd", add_user("new", "new"), refusals.UserAlreadyExists, root),
-            Row("Auth/UserGet", rpc.AuthUserGetRequest(name="new"), token=fresh),
-            Row("Auth/UserList", rpc.AuthUserListRequest(), lambda got: "new" in got.users, root),
-            Row("Auth/UserDelete", rpc.AuthUserDeleteRequest(name="gone"), no_user, root),
-            Row("Auth/UserChangePassword", new_password, no_user, root),
-            Row("Auth/UserGrantRole", grant_role("demoted", "gone"), no_role, root),
-            Row("Auth/UserRevokeRole", revoke_role, no_user, root),
-            Row("Auth/RoleAdd", rpc.AuthRoleAddRequest(name="new"), refusals.AuthRefusal, root),
-            Row("Auth/RoleGet", rpc.AuthRoleGetRequest(role="gone"), no_role, root),
-            Row("Auth/RoleList", rpc.AuthRoleListRequest(), lambda got: "new" in got.roles, root),
-            Row("Auth/RoleDelete", rpc.AuthRoleDeleteRequest(role="gone"), no_role, root),
-            Row("Auth/RoleGrantPermission", grant("gone", b"k"), no_role, root),
-            Row("Auth/RoleRevokePermission", revoke_permission, no_role, root),
-            Row("SQL/Execute", execute("app", "SELECT 1"), succeeded, promoted),
-            Row("SQL/Execute", execute("app", "SELECT 1"), denied, demoted),
-            Row("SQL/Transact", begin("app"), lambda got: got.open, promoted),
-            Row("SQL/Query", query("app"), denied, demoted),
-            Row("KV/Range", rpc.RangeRequest(key=b"k"), invalid, ended),
-            Row("KV/Compact", rpc.CompactionRequest(revision=1), invalid, ended),
-            Row("Auth/UserList", rpc.AuthUserListRequest(), invalid, ended),
-            Row("Auth/AuthDisable", rpc.AuthDisableRequest(), invalid, ended),
-        ]
+        return user_rows(root, fresh, ended, promoted, demoted)
 
     return change
 
