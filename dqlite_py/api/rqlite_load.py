@@ -20,7 +20,7 @@ from dqlite_py.api.rqlite_answer import UNKNOWN, Results, is_outcome_unknown, pl
 from dqlite_py.api.rqlite_backup import download
 from dqlite_py.api.rqlite_options import Options
 from dqlite_py.api.rqlite_scratch import CHUNK_BYTES, Scratch
-from dqlite_py.api.rqlite_scripts import SETS_FOREIGN_KEYS, Script
+from dqlite_py.api.rqlite_scripts import Script
 from dqlite_py.api.rqlite_statements import (
     EXECUTE,
     READ,
@@ -29,7 +29,7 @@ from dqlite_py.api.rqlite_statements import (
     create_database,
     require_creatable,
 )
-from dqlite_py.api.rqlite_steps import Nesting, Step, statement_error
+from dqlite_py.api.rqlite_steps import SETS_FOREIGN_KEYS, Nesting, Step, statement_error
 from dqlite_py.backup.database_file import STATEMENT_BYTES_MAX, WRITABLE_SCHEMA, apply_dump
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.http.web import WebRequest

@@ -8,7 +8,6 @@ success for a write that was lost.
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -28,11 +27,18 @@ from dqlite_py.api.rqlite_statements import (
     in_vain,
     require_creatable,
 )
-from dqlite_py.api.rqlite_steps import NESTED_BEGIN, Nesting, Step, statement_error
+from dqlite_py.api.rqlite_steps import (
+    BEGINS,
+    NESTED_BEGIN,
+    SETS_FOREIGN_KEYS,
+    Nesting,
+    Step,
+    statement_error,
+)
+from dqlite_py.client import pragmas
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.loop.aside import Aside
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.statements import ENDED, INTERRUPTED, MISUSE, TOO_LARGE
 from dqlite_py.transaction_control import control_of
 
@@ -58,10 +64,6 @@ CANNOT_QUALIFY: Final = (
 )
 # The response of released leaders to a batch.
 _UNKNOWN_REQUEST: Final = "a transaction begins once, and a request says what it wants"
-# SQLite ignores this pragma inside a transaction, and migrations rely on that.
-SETS_FOREIGN_KEYS: Final = re.compile(
-    rf"{BLANK}pragma\s+(?:main\s*\.\s*)?foreign_keys\s*[=(]", re.IGNORECASE | re.DOTALL
-)
 
 
 class Steps:
@@ -81,6 +83,10 @@ class Steps:
     def ordinary(self) -> Iterator[Step]:
         """Yield the ready steps up to the first that has an error or is transaction control."""
         return takewhile(lambda step: step.control is None and step.error is None, self.ready)
+
+    def between_settings(self) -> Iterator[Step]:
+        """Like ``ordinary``, but also stop at PRAGMA foreign_keys."""
+        return takewhile(lambda step: not SETS_FOREIGN_KEYS.match(step.sql), self.ordinary())
 
     def take(self, steps: Iterable[Step]) -> list[pb.Statement]:
         """Remove leading steps from ``ready``, and return them as messages."""
@@ -147,13 +153,20 @@ class Script:
             if error is not None:
                 await self._steps.skip_string()
                 await self._results.fail(error, self._timed())
+                if BEGINS.match(step.sql):  # what follows was not meant to be committed on its own
+                    await self._fail_the_rest()
             elif nesting.is_open:
                 await self._explicit_transaction()
+            elif SETS_FOREIGN_KEYS.match(step.sql):
+                _, value = pragmas.parted(step.sql)
+                self._statements.connection.foreign_keys = pragmas.is_on(value or "")
+                self._hold(pb.Result())
+                await self._report_held()
             elif step.is_last:
-                singles = takewhile(lambda step: step.is_last, self._steps.ordinary())
+                singles = takewhile(lambda step: step.is_last, self._steps.between_settings())
                 await run_singles(self._statements, self._steps.take(singles))
             else:
-                leading = takewhile(lambda step: not step.is_last, self._steps.ordinary())
+                leading = takewhile(lambda step: not step.is_last, self._steps.between_settings())
                 error = await self._statements.write_leading(self._steps.take(leading))
                 if error is not None:
                     await self._steps.skip_string()
@@ -168,12 +181,15 @@ class Script:
             await self._report_held()
             await self._steps.skip_string()
             await self._results.fail(aborted.error, self._timed())
-            not_run = statement_error(f"{NOT_RUN}: an earlier transaction failed", ABORT)
-            while await self._steps.peek() is not None:
-                await self._steps.skip_string()
-                await self._results.fail(not_run)
+            await self._fail_the_rest()
         else:
             await self._report_held()
+
+    async def _fail_the_rest(self) -> None:
+        not_run = statement_error(f"{NOT_RUN}: an earlier transaction failed", ABORT)
+        while await self._steps.peek() is not None:
+            await self._steps.skip_string()
+            await self._results.fail(not_run)
 
     async def _until_transaction_ends(self, stream: rqlite_stream.Stream) -> None:
         nesting = Nesting()
@@ -272,6 +288,7 @@ class Script:
         Returns the error of the step that is next afterwards, if it failed, and whether the
         transaction is still open. Raises _Aborted if anything but a constraint ended it.
         """
+        # SQLite ignores PRAGMA foreign_keys inside a transaction, and migrations rely on that.
         statements = [
             pb.Statement() if SETS_FOREIGN_KEYS.match(step.sql) else step.statement()
             for step in islice(steps, self._batch_steps if self._sends_batches else 1)

@@ -133,7 +133,7 @@ class Statements:
             await self.write_together(said)
             return
         # Where a later one could mend a deferred foreign key, the leader looks after each at once.
-        at, lot, each = 0, len(said), self._options.connection.foreign_keys
+        at, lot, each = 0, len(said), self.connection.foreign_keys
         while at < len(said):
             part, began_s = _until_alone(said[at : at + lot]), time.perf_counter()
             response = await self._execute(part, each=each)
@@ -156,7 +156,7 @@ class Statements:
 
         Returns the first error. As in SQLite, the statements before it stay committed.
         """
-        at, lot = 0, 1 if self._options.connection.foreign_keys else len(leading)
+        at, lot = 0, 1 if self.connection.foreign_keys else len(leading)
         while at < len(leading):
             part = _until_alone(leading[at : at + lot])
             response = await self._execute(part, results=1)

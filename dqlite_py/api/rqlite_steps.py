@@ -6,18 +6,24 @@ statements, called steps here; its result is that of the last step, or the first
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
 from dqlite_py import lexer
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.statements import ERROR
 from dqlite_py.transaction_control import MAY_CONTROL, TOKEN, Control, control_of
 
 RANGE: Final = 25  # SQLITE_RANGE
 NESTED_BEGIN: Final = "cannot start a transaction within a transaction"  # SQLite's text
 _VARIABLES_MAX: Final = 32766  # SQLite's limit
+BEGINS: Final = re.compile(rf"{BLANK}(?:begin|savepoint)\b", re.IGNORECASE | re.DOTALL)
+SETS_FOREIGN_KEYS: Final = re.compile(
+    rf"{BLANK}pragma\s+(?:main\s*\.\s*)?foreign_keys\s*[=(]", re.IGNORECASE | re.DOTALL
+)
 
 
 class Step(NamedTuple):
@@ -60,10 +66,16 @@ def placeholders(sql: str) -> list[str | None]:
 
 
 def is_script(strings: Iterable[pb.Statement]) -> bool:
-    """Return whether any string holds transaction control or is more than a single statement."""
+    """Return whether any string holds transaction control or is more than a single statement.
+
+    PRAGMA foreign_keys counts too, if another statement follows to which it applies.
+    """
+    has_setting = False
     for one in strings:
         sql = one.sql
-        if MAY_CONTROL.match(sql):
+        if SETS_FOREIGN_KEYS.match(sql):
+            has_setting = True
+        elif has_setting or MAY_CONTROL.match(sql):
             return True
         if ";" in sql and (end := lexer.statement_end(sql)) and not lexer.is_empty(sql[end:]):
             return True
@@ -84,7 +96,14 @@ def steps(strings: Iterable[pb.Statement]) -> Iterator[Step]:
                 names = given.named.keys() & placeholders(sql)
                 named = {name: given.named[name] for name in names if name is not None}
                 parameters = [pb.Parameters(named=named)]
-            yield Step(sql, number == len(parts), parameters, control_of(sql))
+            yield _step(sql, parameters, is_last=number == len(parts))
+
+
+def _step(sql: str, parameters: Sequence[pb.Parameters], *, is_last: bool) -> Step:
+    control = control_of(sql)
+    if control is None and BEGINS.match(sql):
+        return Step(sql, is_last, error=statement_error(f"syntax error in {sql!r:.100}"))
+    return Step(sql, is_last, parameters, control)
 
 
 def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterator[Step]:
@@ -92,12 +111,13 @@ def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterato
     counts = [len(placeholders(sql)) for sql in parts]
     if sum(counts) != len(values):
         message = f"parameters do not fit: {sum(counts)} placeholders, but {len(values)} values"
-        yield Step("", is_last=True, error=statement_error(message, RANGE))
+        begin = next(filter(BEGINS.match, parts), "")
+        yield Step(begin, is_last=True, error=statement_error(message, RANGE))
         return
     remaining = iter(values)
     for number, (sql, count) in enumerate(zip(parts, counts, strict=True), 1):
         parameters = [pb.Parameters(positional=islice(remaining, count))] if count else []
-        yield Step(sql, number == len(parts), parameters, control_of(sql))
+        yield _step(sql, parameters, is_last=number == len(parts))
 
 
 class Nesting:

@@ -381,8 +381,11 @@ class _VirtualTable:
         yield from _inserts(self._query, layout)
 
     def _option(self, name: str) -> str | None:
-        pairs = pairwise(pairwise(self._words))
-        return next((value for key, (_, value) in pairs if key == (name, "=")), None)
+        """Return the value of an option of the module. FTS5 accepts abbreviated names."""
+        for (key, sign), (_, value) in pairwise(pairwise(self._words)):
+            if key and sign == "=" and name.startswith(key):
+                return value
+        return None
 
     def _declared_shadows(self) -> set[str]:
         """Return the tables that SQLite attributes to this one by their names."""

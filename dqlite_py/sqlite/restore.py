@@ -9,6 +9,7 @@ every failure is a refusal of the restore, never a failure of the server.
 from __future__ import annotations
 
 import errno
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import field
@@ -52,6 +53,8 @@ _FTS5_INDEX_TABLES: Final = {
     "_data": "(id INTEGER PRIMARY KEY, block BLOB)",
     "_idx": "(segid, term, pgno, PRIMARY KEY(segid, term)) WITHOUT ROWID",
 }
+_MISSING_FEATURES: Final = ("no such collation sequence", "no such function", "unknown function")
+_SERVER_TABLES: Final = re.compile(rf"{OURS}(?:requests|changes|changes_kept_\d+|sqlite_[\d.]+)")
 _SALVAGE: Final = "Use another backup, or salvage the file with `.recover` in sqlite3"
 _REMOVE: Final = "Drop the affected index or constraint from a copy of the file"
 _KEPT_OBJECTS: Final = f"""SELECT type, name, sql FROM sqlite_schema
@@ -134,15 +137,15 @@ class Image:
                 btrees.write_schema(source, btrees.placeholder_rows(trees))
                 if source.pragma("encoding") == "UTF-8":
                     self._copy_cells(source, page_size)
-                    stale_indexes = findings.stale_indexes
                 else:
                     self._transcode(source, page_size, trees)
-                    stale_indexes = [tree.row.name for tree in trees if tree.row.kind == "index"]
+                    findings = _Findings(stale_indexes=[row.name for row in _indexes(rows)])
             self._files.remove(UPLOAD)
             self._copy_header_fields(header)
             with self._connect(PREPARED) as target:
                 btrees.write_schema(target, btrees.original_rows(target, rows, trees))
-                _rebuild_indexes(target, stale_indexes)
+                _rebuild_unchecked_indexes(target, rows, findings.unchecked)
+                _rebuild_indexes(target, findings.stale_indexes)
             return self._size_bytes()
 
     def _check_header(self) -> bytes:
@@ -254,7 +257,7 @@ def _is_ours(name: str) -> bool:
 
 def _user_objects(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
     """Return the schema without the server's tables, which a backup or a snapshot contains."""
-    kept = [row for row in rows if not _is_ours(row.table)]
+    kept = [row for row in rows if not _SERVER_TABLES.fullmatch(row.table)]
     for row in kept:
         if _is_ours(row.name):
             reason = f"the name of {row.kind} {row.name} begins with the reserved prefix {OURS}"
@@ -335,6 +338,28 @@ def _converting() -> Iterator[None]:
     except (apsw.SQLError, apsw.ConstraintError, apsw.TooBigError) as error:
         reason = f"it must be converted from UTF-16 or reindexed, which failed ({error})"
         raise refused(apsw.SQLITE_ERROR, reason, _REMOVE) from error
+
+
+def _indexes(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
+    return [row for row in rows if row.kind == "index"]
+
+
+def _rebuild_unchecked_indexes(
+    target: Connection, rows: Sequence[SchemaRow], unchecked: set[str]
+) -> None:
+    """Rebuild the indexes that SQLite could not compare with their tables.
+
+    An index that needs an unknown collation or function stays as it is: no query can use it.
+    """
+    with _converting():
+        for row in _indexes(rows):
+            if lexer.folded(row.table) not in unchecked:
+                continue
+            try:
+                target.execute(f"REINDEX main.{quoted(row.name)}")
+            except apsw.SQLError as error:
+                if not str(error).startswith(_MISSING_FEATURES):
+                    raise
 
 
 def _rebuild_indexes(target: Connection, names: Sequence[str]) -> None:

@@ -55,6 +55,8 @@ PORTABLE = {
 SQLITE_ONLY = {
     "a contentless index": """CREATE VIRTUAL TABLE search USING fts5(name, content='');
         INSERT INTO search(rowid, name) VALUES (4, 'banana')""",
+    "an abbreviated option": """CREATE VIRTUAL TABLE search USING fts5(name, cont='');
+        INSERT INTO search(rowid, name) VALUES (4, 'banana')""",
     "an outdated index": f"{INDEXED} UPDATE fruit SET name = 'apple'",
 }
 

@@ -318,6 +318,7 @@ def test_an_incomplete_or_disordered_upload_is_refused(tmp_path: Path) -> None:
         ),
         ("CREATE VIRTUAL TABLE v USING fts5(a); DROP TABLE v_idx", "v_idx is missing or altered"),
         ("CREATE TABLE t(a); CREATE INDEX _dqlite_changes_kept_9 ON t(a)", "reserved prefix"),
+        ("CREATE TABLE _dqlite_notes(a)", "reserved prefix"),
         (
             "PRAGMA encoding='UTF-16'; CREATE TABLE t(a COLLATE backwards UNIQUE)",
             "converted from UTF-16.*no such collation sequence: backwards",
@@ -327,6 +328,19 @@ def test_an_incomplete_or_disordered_upload_is_refused(tmp_path: Path) -> None:
 def test_a_file_that_cannot_be_served_is_refused(script: str, reason: str, tmp_path: Path) -> None:
     with pytest.raises(StatementError, match=reason):
         prepared(file_of(tmp_path / "file.db", script))
+
+
+def test_an_index_beside_one_that_cannot_be_checked_is_rebuilt(tmp_path: Path) -> None:
+    script = """CREATE TABLE t(a, b); CREATE INDEX unknown ON t(a COLLATE backwards);
+        CREATE INDEX i ON t(a); INSERT INTO t VALUES (1, 2);"""
+    damaged = file_of(tmp_path / "file.db", script + EDIT.format("'CREATE INDEX i ON t(b)'", "i"))
+
+    async def scene(cluster) -> None:
+        await restored(leader_of(cluster), damaged)
+        found, _ = await query(leader_of(cluster), "SELECT b FROM t INDEXED BY i WHERE b = 2")
+        assert found == [2]
+
+    play_restore(tmp_path, scene)
 
 
 @pytest.mark.parametrize("missing_bytes", [1, 4096, 5000])

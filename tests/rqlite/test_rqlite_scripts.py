@@ -66,6 +66,25 @@ def test_a_plain_script_with_a_transaction_stops_at_its_first_error(send: Send) 
     assert column(send) == [1, 2, 3]
 
 
+@pytest.mark.parametrize("begin", [["BEGIN", 1], "BEGIN TRANSACTION a b", "SAVEPOINT a-b"])
+def test_nothing_runs_after_a_begin_that_failed(send: Send, begin: Any) -> None:
+    assert (
+        failed(send("execute", ["SELECT 1", begin, "DELETE FROM t", "ROLLBACK"]))[1:] == [True] * 3
+    )
+    assert column(send) == [1, 2, 3]
+
+
+def test_pragma_foreign_keys_applies_to_the_rest_of_its_request(send: Send) -> None:
+    child = (
+        "CREATE TABLE child(a REFERENCES t(a) ON DELETE CASCADE); INSERT INTO child VALUES (1), (2)"
+    )
+    migration = f"PRAGMA foreign_keys=off; BEGIN; {child}; COMMIT; PRAGMA foreign_keys=on;"
+    assert failed(send("execute", [migration, "DELETE FROM t WHERE a = 1"])) == [False, False]
+    body = ["PRAGMA foreign_keys=off", "DELETE FROM t"]
+    assert failed(send("execute", body, "foreign_keys")) == [False, False]
+    assert send("query", ["SELECT a FROM child"]).results[0]["values"] == [[2]]
+
+
 def test_nothing_runs_after_a_commit_that_failed(send: Send) -> None:
     send("execute", ["CREATE TABLE child(a REFERENCES t(a) DEFERRABLE INITIALLY DEFERRED)"])
     body = ["BEGIN", "INSERT INTO child VALUES (9)", "COMMIT", "DELETE FROM t"]
