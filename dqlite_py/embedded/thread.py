@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 from dqlite_py.api.routes import Route
 from dqlite_py.client import forks
 from dqlite_py.config import ServerConfig
+from dqlite_py.embedded.pending import PendingCall
 from dqlite_py.errors import ServerStopped
 from dqlite_py.replica.directory import Directory
 from dqlite_py.server.server import Host, Server, first_cause, run_until
@@ -38,7 +39,7 @@ class MemberThread:
         self._thread = threading.Thread(target=self._run, name=f"{config.member.name}-member")
         self._lock = threading.Lock()  # guards the next three
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._calls: set[Future[Any]] = set()
+        self._calls: set[PendingCall[Any]] = set()
         self._stop: asyncio.Event | None = None
         self._wants_stop = False
         self.opened: Future[Server] = Future()
@@ -77,7 +78,7 @@ class MemberThread:
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def submit(self, work: Coroutine[Any, Any, T]) -> PendingCall[T]:
         """Run ``work`` on the member's loop. Raises ServerStopped if that has ended or will.
 
         It has in a forked process, where the loop does not run.
@@ -89,10 +90,11 @@ class MemberThread:
             if self._loop is None or self._wants_stop:
                 work.close()
                 raise ServerStopped
-            future = asyncio.run_coroutine_threadsafe(work, self._loop)
-            self._calls.add(future)
-        future.add_done_callback(self._calls.discard)
-        return future
+            call: PendingCall[T] = PendingCall(self._loop)
+            call.add_done_callback(self._calls.discard)
+            self._calls.add(call)
+            call.start(work)
+        return call
 
     # --- on the member's thread -------------------------------------------------------------
     async def newest(self) -> None:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import CancelledError
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -35,6 +36,7 @@ from dqlite_py.client.wire import (
     Stream,
     raise_if_callers,
 )
+from dqlite_py.embedded.pending import PendingCall
 from dqlite_py.embedded.thread import ELSEWHERE, MemberThread
 from dqlite_py.errors import DqliteError, ServerStopped
 from dqlite_py.sql.values import state, statement_error
@@ -60,7 +62,7 @@ class InsideStream:
     every later answer would be taken for the one before it.
     """
 
-    handling: Future[None] | None = None
+    handling: PendingCall[None] | None = None
 
     def __init__(self, wait: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]) -> None:
         self._wait = wait
@@ -136,8 +138,8 @@ class InsideWire:
 
     def __init__(self, member: MemberThread) -> None:
         self._member = member
-        self._reading: Future[Any] | None = None  # what was waited for last, of a query
-        self._interrupted: Future[Any] | None = None
+        self._reading: PendingCall[Any] | None = None  # what was waited for last, of a query
+        self._interrupted: PendingCall[Any] | None = None
 
     async def ask(
         self, method: Method, request: Message, metadata: Metadata, timeout_s: float | None
@@ -190,7 +192,7 @@ class InsideWire:
         stream.handling = self._submit(stream.serve(self._member.routes[method.path], request))
         return stream
 
-    def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def _submit(self, work: Coroutine[Any, Any, T]) -> PendingCall[T]:
         try:
             return self._member.submit(work)
         except ServerStopped:
@@ -216,7 +218,7 @@ class InsideWire:
         finally:
             future.cancel()
 
-    async def _result(self, future: Future[T], timeout_s: float | None) -> T:
+    async def _result(self, future: PendingCall[T], timeout_s: float | None) -> T:
         started_s = time.monotonic()
         try:
             return future.result(timeout_s)
@@ -232,10 +234,15 @@ class AsyncInsideWire(InsideWire):
         """Sleep for so long."""
         await asyncio.sleep(seconds)
 
-    async def _result(self, future: Future[T], timeout_s: float | None) -> T:
+    async def _result(self, future: PendingCall[T], timeout_s: float | None) -> T:
         ended = asyncio.Event()
         loop = asyncio.get_running_loop()
-        future.add_done_callback(lambda _: loop.call_soon_threadsafe(ended.set))
+
+        def wake(_call: object) -> None:
+            with suppress(RuntimeError):  # the application's loop is closed
+                loop.call_soon_threadsafe(ended.set)
+
+        future.add_done_callback(wake)
         async with asyncio.timeout(timeout_s):
             await ended.wait()
         return future.result()
