@@ -317,6 +317,7 @@ def dump(shell: Shell, *tables: str) -> None:
     The dump shows one state, with the changes of an open transaction. A single table is read
     without copying the others, which may be large or damaged.
     """
+    tables = tuple(name for name in tables if name != "--preserve-rowids")  # always done
     is_one_table = len(tables) == 1 and "%" not in tables[0]
     # Only a copy shows the real tables of etcd's keyspace.
     if (is_one_table or shell.connection.in_transaction) and shell.database != KEYSPACE:

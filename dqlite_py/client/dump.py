@@ -18,7 +18,7 @@ from urllib.parse import quote
 import apsw
 
 from dqlite_py import lexer
-from dqlite_py.client.exceptions import DatabaseError, DataError
+from dqlite_py.client.exceptions import DatabaseError, DataError, ProgrammingError
 from dqlite_py.client.pragmas import TOO_LARGE
 from dqlite_py.client.statements import quoted, tokens
 from dqlite_py.client.values import Verbatim
@@ -76,6 +76,7 @@ class _Layout(NamedTuple):
     rowid: str = ""  # the name under which the rowid can be read, if there is one
     has_hidden_rowid: bool = False  # no column holds the rowid
     is_virtual: bool = False
+    rowids: str = ""  # a query for the rowids to dump; empty for all
 
 
 def dumped(path: str, names: Sequence[str] = (), *, whole: bool = False) -> Iterator[str]:
@@ -133,7 +134,8 @@ def statements(query: Query, names: Sequence[str] = (), *, whole: bool = False) 
     """Yield the statements that recreate a database, each with its semicolon.
 
     ``names`` restricts the dump to some objects; each is a name or else a LIKE pattern. With
-    ``whole``, tables come with their indexes and triggers.
+    ``whole``, tables come with their indexes and triggers, and a name that matches nothing raises
+    ProgrammingError.
     """
     schema = [_Object._make(row) for row in query(_OBJECTS, ())]
     chosen = _chosen(query, schema, names, whole=whole) if names else schema
@@ -169,6 +171,8 @@ def _chosen(
     wanted: set[str] = set()
     for name in names:
         found = [name] if lexer.folded(name) in existing else matching(query, name)
+        if whole and not found:
+            raise ProgrammingError(f"cannot dump {name!r}: no table has this name or pattern")
         wanted.update(map(lexer.folded, found))
     return [
         entry for entry in schema if lexer.folded(entry.table if whole else entry.name) in wanted
@@ -284,7 +288,9 @@ def _page(layout: _Layout, limit: int, count: int, last: Any) -> tuple[str, Row]
     source = layout.table if layout.is_virtual else f"{layout.table} NOT INDEXED"
     if not rowid:
         return f"SELECT {values} FROM {source} LIMIT ? OFFSET ?", (limit, count)  # noqa: S608
-    where, after = (f"WHERE {rowid} > ?", (last,)) if count else ("", ())
+    where, after = (f"WHERE {rowid} > ?", (last,)) if count else ("WHERE 1", ())
+    if layout.rowids:
+        where += f" AND +{rowid} IN ({layout.rowids})"
     sql = f"SELECT {rowid}, {values} FROM {source} {where} ORDER BY {rowid} LIMIT ?"  # noqa: S608
     return sql, (*after, limit)
 
@@ -378,6 +384,9 @@ class _VirtualTable:
         if self._option("languageid") is not None:
             hidden = "SELECT name FROM pragma_table_xinfo(?) ORDER BY cid DESC LIMIT 1"
             layout.columns.extend(quoted(row[0]) for row in self._query(hidden, (name,)))
+        if self._option("content") is not None and f"{name}_docsize" in self.shadows:
+            # The index may cover only some rows of its external content.
+            layout = layout._replace(rowids=f"SELECT rowid FROM {quoted(f'{name}_docsize')}")  # noqa: S608
         yield from _inserts(self._query, layout)
 
     def _option(self, name: str) -> str | None:

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from dqlite_py import lexer
 from dqlite_py.auth.book import AuthBook
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import NoLeader, RequestRefused, RequestTimeout, ServerStopped
@@ -242,11 +243,27 @@ def told(data: bytes, wanted: Collection[str] = ()) -> Iterator[Change]:
             sql, names = rest
             if not wanted or any(name.lower() in wanted for name in names):
                 yield {"op": "schema", "sql": sql, "tables": names}
+                if wanted and (renamed := _renamed_into(sql, names, wanted)):
+                    yield {"op": "reread", "table": renamed}
         elif kind == "reread":
             if not wanted or rest[0].lower() in wanted:
                 yield {"op": "reread", "table": rest[0]}
         elif tables[kind][2]:
             yield _row_change(*tables[kind][:2], *rest)
+
+
+def _renamed_into(sql: str, names: Sequence[str], wanted: Collection[str]) -> str:
+    """Return the followed name that a statement gives to a table that was not followed, if any.
+
+    Migrations rebuild a table that way, and the feed has filtered out the rows of the new table.
+    """
+    words = [token.group().strip("'\"`[]").lower() for token in lexer.tokens(sql)]
+    match [word for word in words if word != ";"]:
+        case ["alter", "table", *_, old, "rename", "to", new] if (
+            old not in wanted and new in wanted
+        ):
+            return next((name for name in names if name.lower() == new), "")
+    return ""
 
 
 def _row_change(

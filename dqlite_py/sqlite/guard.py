@@ -344,5 +344,5 @@ def _judge_pragma(name: str, argument: str) -> str:
         over_http = f", or add `{name}={argument}` to the HTTP URL" if name == _STATES[0] else ""
         return f"PRAGMA {name} is a connection setting: use the driver{over_http}"
     if name == "writable_schema":
-        return f"{name} is set by the server: if a dump has it, `.restore FILE` takes the database"
+        return f"{name} is set by the server: POST the dump to /db/load, or use `.restore FILE`"
     return f"PRAGMA {name} is unknown, or set by the server on a replicated database"

@@ -36,6 +36,7 @@ PORTABLE = {
     "a key that is not the rowid": """CREATE TABLE t(a INT PRIMARY KEY);
         INSERT INTO t(rowid, a) VALUES (7, 1)""",
     "external content": INDEXED,
+    "a partial index": f"{INDEXED} INSERT INTO fruit VALUES ('apple')",
     "content named like a shadow table": """CREATE TABLE docs_content(body);
         INSERT INTO docs_content VALUES ('banana');
         CREATE VIRTUAL TABLE docs USING fts5(body, content='docs_content');
@@ -135,7 +136,9 @@ def test_the_shell_dumps_uncommitted_rows_and_tables_by_pattern(cluster, url):
     shell(cluster, url, "--create", typed=script)
     steps = ("-c", "BEGIN", "-c", "INSERT INTO fruit VALUES ('needle')", "-c", ".dump")
     assert "needle" in shell(cluster, url, *steps, "-c", "ROLLBACK")
-    with loaded(shell(cluster, url, "-c", ".dump fr% t")) as copy:
+    with pytest.raises(subprocess.CalledProcessError):
+        shell(cluster, url, "-c", ".dump --data-only")
+    with loaded(shell(cluster, url, "-c", ".dump --preserve-rowids fr% t")) as copy:
         assert copy.execute("SELECT rowid FROM fruit").fetchall() == [(2,), (3,)]
         assert copy.execute("SELECT * FROM sqlite_sequence").fetchall() == [("t", 8)]
 

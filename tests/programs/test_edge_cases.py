@@ -127,3 +127,14 @@ def test_a_repeated_commit_or_fetch_does_not_succeed_after_a_timeout(url):
             await connection.commit()  # a later statement has cleared the error
 
     asyncio.run(scenario())
+
+
+def test_a_filtered_feed_asks_to_reread_a_table_that_a_migration_rebuilt(url):
+    with closing(dqlite_py.connect(url)) as connection:
+        connection.execute("PRAGMA change_log = ON")
+        connection.execute("CREATE TABLE item(a)")
+        with connection.changes("item") as feed:
+            connection.executescript("""CREATE TABLE new(a); INSERT INTO new VALUES (7);
+                DROP TABLE item; ALTER TABLE "new" RENAME TO "Item";""")
+            *_, last = next(feed).changes
+    assert last == {"op": "reread", "table": "Item"}
