@@ -109,6 +109,7 @@ class Session:
         # For frameworks that end every transaction themselves: unless autocommit is on, releasing
         # the outermost savepoint does not commit, although it does in sqlite3.
         self.release_commits = True
+        self.ddl_begins = False  # whether a schema change begins a transaction under IMMEDIATE
         self._transaction: Transaction | None = None
         # Why the last commit failed, until the next statement or rollback.
         self._commit_failure: Error | None = None
@@ -534,7 +535,7 @@ class Session:
         if self.autocommit or verb in CHANGES:
             return not self.autocommit
         if self.isolation_level == "IMMEDIATE":
-            return statements.reads(sql)
+            return self.ddl_begins or statements.reads(sql)
         return self.isolation_level == "SERIALIZABLE"
 
     async def _in_transaction(self, pieces: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:

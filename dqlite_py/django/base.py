@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from itertools import chain
 from sqlite3 import PARSE_COLNAMES, PARSE_DECLTYPES
 from typing import Any, Final, Self
@@ -15,7 +16,7 @@ from django.db.backends.sqlite3 import base
 from django.db.backends.utils import debug_transaction
 
 import dqlite_py.client
-from dqlite_py.client import Connection, Cursor
+from dqlite_py.client import Connection, Cursor, TransactionLost
 from dqlite_py.django.client import DatabaseClient
 from dqlite_py.django.creation import DatabaseCreation
 from dqlite_py.django.features import DatabaseFeatures
@@ -34,6 +35,20 @@ def url_of(settings: Mapping[str, Any]) -> str:
         hosts = [host if _HAS_PORT.fullmatch(host) else f"{host}:{port}" for host in hosts or [""]]
         hosts = [host if host[0] != ":" else f"127.0.0.1{host}" for host in hosts]
     return f"dqlite://{','.join(hosts)}/{quote(str(settings['NAME']), safe='')}"
+
+
+@contextmanager
+def _deferring_loss() -> Iterator[None]:
+    """Leave it to the next statement or the commit to raise TransactionLost.
+
+    If the end of an inner atomic block raised it, Django would swallow it, and later roll the outer
+    block back without an error.
+    """
+    try:
+        yield
+    except Error as error:
+        if not isinstance(error.__cause__, TransactionLost):
+            raise
 
 
 class DatabaseWrapper(base.DatabaseWrapper):
@@ -73,6 +88,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         """Return a connection in which each statement is a transaction of its own."""
         connection = dqlite_py.client.connect(**conn_params)
         connection.session.release_commits = False  # a savepoint belongs to its atomic block
+        connection.session.ddl_begins = True
         for command in filter(None, map(str.strip, self.init_commands)):
             connection.execute(command)
         return connection
@@ -103,11 +119,15 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def _start_transaction_under_autocommit(self) -> None:
         """Let the next write begin a transaction: blocks that only read hold up no writer."""
         with debug_transaction(self, self._begin):
-            if LEVELS[self.transaction_mode] == "IMMEDIATE":
-                # Otherwise a schema change at the start of the block would be committed at once.
-                with self.wrap_database_errors:
-                    self.connection.execute("BEGIN")
             self._set_autocommit(False)
+
+    def _savepoint_rollback(self, sid: str) -> None:
+        with _deferring_loss():
+            super()._savepoint_rollback(sid)
+
+    def _savepoint_commit(self, sid: str) -> None:
+        with _deferring_loss():
+            super()._savepoint_commit(sid)
 
     def _commit(self) -> None:
         """Commit. Django rolls back after a database error only, not after an interruption."""

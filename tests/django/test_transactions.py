@@ -71,6 +71,20 @@ def test_a_block_is_undone_with_a_savepoint_that_it_set_in_sql(shop: Any) -> Non
     assert names(shop) == []
 
 
+def test_a_block_fails_if_its_transaction_was_lost_in_an_inner_block(
+    shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def interrupted(_self: Transaction) -> None:
+        raise TimeoutError
+
+    with pytest.raises(OperationalError), transaction.atomic():
+        put(shop, "lamp")
+        with pytest.raises(TimeoutError), transaction.atomic(), monkeypatch.context() as patch:
+            patch.setattr(Transaction, "result", interrupted)
+            put(shop, "chair")
+    assert names(shop) == []
+
+
 def test_an_interrupted_commit_leaves_the_connection_in_autocommit(
     shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
