@@ -148,7 +148,7 @@ class FakeDatabase:
             try:
                 if not self.is_known(key):
                     image.prepare(self._session.pragma("page_size"))
-                    image.take_over_state(self._session, self.entry)
+                    image.take_over_state(self._session)
                     with closing(apsw.Connection(":memory:")) as source:
                         source.deserialize("main", b"".join(image.pages(1 << 20)))
                         with self._session.backup("main", source, "main") as backup:
