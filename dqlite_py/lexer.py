@@ -13,11 +13,13 @@ TOKEN = re.compile(
     r"""|\[[^\]]*(?:\]|\Z)|\w+|\s+|.""",
     re.DOTALL,
 )
-BLANK = r"(?:[\s\ufeff]++|--[^\n]*+|/\*.*?(?:\*/|\Z))"
+# A group under a possessive quantifier must be atomic: before Python 3.11.5, an iteration that
+# fails halfway otherwise keeps the characters that it consumed.
+BLANK = r"(?>[\s\ufeff]++|--[^\n]*+|/\*.*?(?:\*/|\Z))"
 # Everything up to the next semicolon that is outside of comments and quotes. A quote or comment
 # that is not closed does not match.
 _THROUGH_SEMICOLON = re.compile(
-    r"""(?:[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]"""
+    r"""(?>[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]"""
     r"""|--[^\n]*+|/\*.*?\*/|/(?!\*)|-)*+;""",
     re.DOTALL,
 )

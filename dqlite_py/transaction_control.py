@@ -48,6 +48,17 @@ class Control(NamedTuple):
         """The name by which SQLite finds the savepoint."""
         return lexer.folded(self.savepoint)
 
+    def apply_to(self, savepoints: list[str]) -> None:
+        """Update the keys of the open savepoints, oldest first, after this statement succeeded."""
+        key = self.key
+        if self.verb == "SAVEPOINT":
+            savepoints.append(key)
+            return
+        for depth in reversed(range(len(savepoints))):
+            if savepoints[depth] == key:
+                del savepoints[depth + (self.verb == "ROLLBACK TO") :]
+                return
+
 
 def control_of(sql: str) -> Control | None:
     """Parse transaction control. Returns None for other statements and for syntax errors."""

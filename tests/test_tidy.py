@@ -6,7 +6,9 @@ import ast
 import re
 from collections import Counter
 from functools import cache
+from importlib import import_module
 from pathlib import Path
+from re import _parser
 
 ROOT = Path(__file__).resolve().parent.parent
 MODULE_MAX_LINES = 800
@@ -106,3 +108,27 @@ def _is_docstring(node: ast.stmt) -> bool:
 def test_no_two_test_modules_have_one_name() -> None:
     names = Counter(Path(path).name for path in parsed() if "/test_" in path)
     assert [name for name, times in names.items() if times > 1] == []
+
+
+def _has_fragile_repeat(item) -> bool:
+    """Return whether a parsed pattern repeats, possessively, something that can fail halfway."""
+    if isinstance(item, tuple) and item and item[0] is _parser.POSSESSIVE_REPEAT:
+        body = item[1][2]
+        if body[0][0] is not _parser.ATOMIC_GROUP and body.getwidth() != (1, 1):
+            return True
+    is_nested = isinstance(item, tuple | list | _parser.SubPattern)
+    return is_nested and any(map(_has_fragile_repeat, item))
+
+
+def test_groups_under_possessive_quantifiers_are_atomic() -> None:
+    """Python before 3.11.5, such as Debian 12's, matches the others wrongly."""
+    patterns = [
+        value.pattern
+        for path, text in sources("dqlite_py").items()
+        if re.search(r"[)}][*+?]\+", text)
+        for value in vars(import_module(path.removesuffix(".py").replace("/", "."))).values()
+        if isinstance(value, re.Pattern)
+    ]
+    assert patterns
+    assert _has_fragile_repeat(_parser.parse("x(?:ab?c)*+"))
+    assert [text for text in patterns if _has_fragile_repeat(_parser.parse(text))] == []

@@ -50,7 +50,7 @@ _LONG_BEGINS: Final = f'"{_LONG}'.encode()
 _NUMBERS: Final = [b"%d" % number for number in range(256)]
 _INFINITE: Final = {"Infinity": "9e999", "-Infinity": "-9e999"}
 # Possessive, for otherwise each character of a text would be remembered, in a hundred bytes.
-_TEXT_OR_INFINITE: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?Infinity')
+_TEXT_OR_INFINITE: Final = re.compile(r'"(?>[^"\\]++|\\.)*+"|-?Infinity')
 
 
 # --- what is sent ---------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from dqlite_py import lexer
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.columns import BLANK
-from dqlite_py.sqlite.statements import ERROR
+from dqlite_py.sqlite.statements import ERROR, refusal_by_new
 from dqlite_py.transaction_control import MAY_CONTROL, TOKEN, Control, control_of
 
 RANGE: Final = 25  # SQLITE_RANGE
@@ -102,7 +102,9 @@ def steps(strings: Iterable[pb.Statement]) -> Iterator[Step]:
 def _step(sql: str, parameters: Sequence[pb.Parameters], *, is_last: bool) -> Step:
     control = control_of(sql)
     if control is None and BEGINS.match(sql):
-        return Step(sql, is_last, error=statement_error(f"syntax error in {sql!r:.100}"))
+        refusal = refusal_by_new([(sql, ())], is_late=bool)  # for SQLite's own message
+        message = f"syntax error in {sql!r:.100}" if refusal is None else refusal.message
+        return Step(sql, is_last, error=statement_error(message))
     return Step(sql, is_last, parameters, control)
 
 
@@ -134,7 +136,7 @@ class Nesting:
 
     def apply(self, control: Control) -> pb.StatementError | None:
         """Follow a control statement, or return SQLite's error for it and change nothing."""
-        verb, name = control.verb, control.key
+        verb = control.verb
         if verb == "BEGIN":
             if self.is_open:
                 return statement_error(NESTED_BEGIN)
@@ -143,12 +145,8 @@ class Nesting:
             if not self.is_open:
                 return statement_error(f"cannot {verb.lower()} - no transaction is active")
             self._began, self._savepoints = False, []
-        elif verb == "SAVEPOINT":
-            self._savepoints.append(name)
+        elif verb == "SAVEPOINT" or control.key in reversed(self._savepoints):
+            control.apply_to(self._savepoints)
         else:
-            depths = reversed(range(len(self._savepoints)))
-            depth = next((depth for depth in depths if self._savepoints[depth] == name), None)
-            if depth is None:
-                return statement_error(f"no such savepoint: {control.savepoint}")
-            del self._savepoints[depth + (verb == "ROLLBACK TO") :]
+            return statement_error(f"no such savepoint: {control.savepoint}")
         return None

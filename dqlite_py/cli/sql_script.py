@@ -86,11 +86,11 @@ def left_open(line: str, closer: str) -> str:
 
 # A row as .dump writes it. Whatever else SQL allows, such as a query among the values, may mean
 # something else when it stands beside other rows.
-_TEXT: Final = r"'(?:[^']++|'')*+'"
-_CALL: Final = rf"(?:replace|unistr)\((?:char\(\d++\)|\w++|[,\s]++|{_TEXT})*+\)"
+_TEXT: Final = r"'(?>[^']++|'')*+'"
+_CALL: Final = rf"(?:replace|unistr)\((?>char\(\d++\)|\w++|[,\s]++|{_TEXT})*+\)"
 ROW: Final = re.compile(
     r"""\s*+(INSERT INTO (?:"[^"]++"|\w++)(?:\([^()']*+\))? VALUES)\s*+"""
-    rf"(\((?:{_CALL}|\w++|[.,+\s]++|{_TEXT}|-(?!-))++\))\s*+;\s*+"
+    rf"(\((?>{_CALL}|\w++|[.,+\s]++|{_TEXT}|-(?!-))++\))\s*+;\s*+"
 )
 TOGETHER_CHARACTERS: Final = 64 << 10
 

@@ -25,7 +25,13 @@ GREETS_S = 1.0  # a server that has hung up on another greeting
 # Servers take a ping every five seconds at most amiss.
 SILENCE_S, ANSWER_S = 10.0, 3.0
 NO_LIFE = "the server gives no sign of life"
-CUT_OFF = (ssl.SSLEOFError, ConnectionResetError, ConnectionAbortedError, BrokenPipeError)
+CUT_OFF = (
+    ssl.SSLEOFError,
+    ssl.SSLZeroReturnError,
+    ConnectionResetError,
+    ConnectionAbortedError,
+    BrokenPipeError,
+)
 OTHER_PORT = "or, if this is its port for members, name its port for clients (2379 if not set)"
 NO_TLS = f"the server does not speak TLS there: connect without tls=true, {OTHER_PORT}"
 WANTS_TLS = "the server speaks TLS there: connect with tls=true or cafile=FILE"

@@ -493,7 +493,7 @@ class Session:
                 await self.rollback()
             raise
         if self._savepoints is not None:
-            _follow(control.verb, control.key, self._savepoints)
+            control.apply_to(self._savepoints)
         return result
 
     async def _run(self, verb: str, pieces: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
@@ -731,15 +731,6 @@ def _fence_failed(error: Error) -> OperationalError:
         error.sqlite_errorcode,
         error.sqlite_errorname,
     )
-
-
-def _follow(verb: str, name: str, names: list[str]) -> None:
-    """Keep the names of open savepoints, of which several may have one."""
-    if verb == "SAVEPOINT":
-        names.append(name)
-    elif name in names:
-        newest = len(names) - 1 - names[::-1].index(name)
-        del names[newest + (verb == "ROLLBACK TO") :]
 
 
 def _untold(_statement: str) -> None:

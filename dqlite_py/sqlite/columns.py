@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import apsw
 
-BLANK: Final = r"(?:[\s\ufeff]|--[^\n]*\n|/\*.*?\*/)*+"  # before a statement, comments too
+BLANK: Final = r"(?>[\s\ufeff]|--[^\n]*\n|/\*.*?\*/)*+"  # before a statement, comments too
 _PRAGMA: Final = re.compile(rf"{BLANK}pragma\b", re.IGNORECASE | re.DOTALL)
 
 

@@ -68,7 +68,7 @@ _TEMPORARIES: Final = (
 _NAME: Final = r"""["'`\[]?({})["'`\]]?"""
 _PRAGMA: Final = re.compile(
     rf"{BLANK}pragma\b{BLANK}(?:{_NAME.format('?:main')}{BLANK}\.{BLANK})?"
-    rf"{_NAME.format('[a-z_]++')}{BLANK}([=(][^;]*+)?(?:{BLANK};)*+{BLANK}(?:--[^\n]*)?",
+    rf"{_NAME.format('[a-z_]++')}{BLANK}([=(][^;]*+)?(?>{BLANK};)*+{BLANK}(?:--[^\n]*)?",
     re.IGNORECASE | re.DOTALL,
 )
 _VACUUM: Final = re.compile(rf"{BLANK}vacuum(?:\s+main)?[\s;]*", re.IGNORECASE | re.DOTALL)

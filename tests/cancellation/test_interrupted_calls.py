@@ -78,6 +78,7 @@ def test_a_timeout_while_a_large_statement_is_sent_aborts_the_transaction(server
                 await own.execute("SELECT a FROM t")
             with pytest.raises(dqlite_py.TransactionLost):
                 await own.commit()
+            await own.rollback()
 
     asyncio.run(scene())
     assert connection.execute("SELECT a FROM t").fetchall() == []

@@ -130,6 +130,7 @@ def answering(*answers: bytes, then: str = "") -> Iterator[str]:
             relay(listener, then)
 
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as thread:
+        listener.settimeout(30)  # or a client that fails early would leave accept() waiting
         serving = thread.submit(serve)
         yield f"127.0.0.1:{listener.getsockname()[1]}"
         serving.result()

@@ -44,7 +44,8 @@ def damage(member: ServerProcess) -> None:
     for path in found:
         content = path.read_bytes()
         path.write_bytes(content.replace(MARK, MARK.upper()))
-        path.with_suffix(".sums").unlink()
+        for suffix in (".sums", ".sums-copy"):
+            path.with_suffix(suffix).unlink()
 
 
 def holds(path: Path) -> bool:

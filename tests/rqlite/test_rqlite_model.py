@@ -104,6 +104,7 @@ class Model:
         self.connection.deserialize(image)
         self.results: list[dict[str, Any]] = []  # the fields that each result must have
         self.commits = [(-1, image)]  # each committed state, and the string that led to it
+        self._begin_failed = False  # outside a transaction, so that nothing more runs
         self._first_open: int | None = None  # the string that began the open transaction
 
     def run(self, strings: list[list[Statement]], *, atomic: bool) -> None:
@@ -122,6 +123,8 @@ class Model:
             self._replace_successes({"error": LEFT_OPEN})
 
     def _run_string(self, number: int, string: list[Statement], *, atomic: bool) -> dict[str, Any]:
+        if self._begin_failed:
+            return {"error": ANY_ERROR}
         expected: dict[str, Any] = {}
         for statement in string:
             ends = statement.verb in {"COMMIT", "END", "ROLLBACK"} and " TO " not in statement.sql
@@ -133,6 +136,7 @@ class Model:
             elif not self.connection.in_transaction:
                 if "error" in expected and self._first_open is not None:
                     self._replace_successes({})
+                self._begin_failed = statement.verb == "BEGIN"
                 self._first_open = None
                 self.commits.append((number, self.connection.serialize()))
             elif self._first_open is None:
