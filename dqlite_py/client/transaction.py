@@ -319,7 +319,9 @@ def _are_alike(one: Any, other: Any) -> bool:
 def _seen(answer: Any) -> tuple[Any, ...]:
     result = answer.result
     rows, columns = list(from_rows(result)), list(result.columns)
-    return answer.error, answer.open, columns, rows, result.rows_affected, result.last_insert_rowid
+    # Not the error's offset: SQLite reports none if the statement came from the leader's cache.
+    error = answer.error.code, answer.error.message
+    return error, answer.open, columns, rows, result.rows_affected, result.last_insert_rowid
 
 
 async def _open(servers: Servers, requests: Sequence[Request]) -> tuple[Stream, Any]:

@@ -138,3 +138,14 @@ def test_a_filtered_feed_asks_to_reread_a_table_that_a_migration_rebuilt(url):
                 DROP TABLE item; ALTER TABLE "new" RENAME TO "Item";""")
             *_, last = next(feed).changes
     assert last == {"op": "reread", "table": "Item"}
+
+
+def test_a_transaction_with_a_failed_statement_is_replayed_on_a_new_leader(cluster, url):
+    with closing(dqlite_py.connect(url)) as connection:
+        connection.execute("CREATE VIEW v AS SELECT 1")
+        connection.execute("BEGIN")
+        with pytest.raises(dqlite_py.OperationalError, match="already exists"):
+            connection.execute("CREATE VIEW v AS SELECT 1")  # from the leader's statement cache
+        leader = cluster.wait_leader()
+        cluster.let_lead(next(member for member in cluster.members if member is not leader))
+        assert connection.execute("SELECT * FROM v").fetchall() == [(1,)]
