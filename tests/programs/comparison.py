@@ -14,6 +14,7 @@ from tests.programs.generator import COMMIT, ROLLBACK, WORDS, Generator, Step, p
 
 TIMEOUT_S = 60
 LAST_CHANGE = "CREATE TABLE the_end(a)"
+RESULT_BYTES = 15 << 20  # nearly the limit on a result inside a transaction (docs/limits.md)
 REPLAYED_BYTES = 3 << 20  # the driver may be unable to replay a larger transaction
 
 
@@ -103,9 +104,10 @@ class Comparison:
         for other in self._clients:
             other.others_were_active |= other is not client
         found, expected = perform(client.real, step), perform(client.model, step)
-        if found != expected:
+        large_bytes = sum(map(int, re.findall(r"'(?:str|bytes)', (\d+)", repr(expected))))
+        is_over_limit = client.model.in_transaction and large_bytes > RESULT_BYTES
+        if found != expected and not (is_over_limit and found[0] == "DataError"):
             raise AssertionError(f"cluster: {found!r:.1000}\nsqlite3: {expected!r:.1000}")
-        large_bytes = sum(map(int, re.findall(r"'(?:str|bytes)', (\d+)", repr(found))))
         step_bytes = len(repr(step.parameters)) + len(repr(found)) + 2 * large_bytes + 3000
         is_open = client.model.in_transaction
         self._transaction_bytes = self._transaction_bytes + step_bytes if is_open else 0
