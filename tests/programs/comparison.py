@@ -104,7 +104,7 @@ class Comparison:
         for other in self._clients:
             other.others_were_active |= other is not client
         found, expected = perform(client.real, step), perform(client.model, step)
-        large_bytes = sum(map(int, re.findall(r"'(?:str|bytes)', (\d+)", repr(expected))))
+        large_bytes = sum(map(int, re.findall(r"(?:str|bytes)\\?', (\d+)", repr(expected))))
         is_over_limit = client.model.in_transaction and large_bytes > RESULT_BYTES
         if found != expected and not (is_over_limit and found[0] == "DataError"):
             raise AssertionError(f"cluster: {found!r:.1000}\nsqlite3: {expected!r:.1000}")
