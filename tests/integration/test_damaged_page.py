@@ -203,14 +203,18 @@ def test_files_of_the_released_version_get_checksums_and_it_may_be_put_back(tmp_
                 cluster.wait_leader().client.put(b"key %d" % next(numbers), b"x" * 500)
             cluster.wait_level()
 
+        def upgrade() -> None:
+            exchange(cluster, member, TODAYS)
+            # Pages that were replayed from the log get checksums when a checkpoint writes them.
+            check(member.client, checkpoint=True)
+            eventually(lambda: all_summed(member), "checksums of all pages", timeout_s=60.0)
+
         put_some()
-        exchange(cluster, member, TODAYS)
-        eventually(lambda: all_summed(member), "checksums of all pages", timeout_s=60.0)
+        upgrade()
         put_some()
         exchange(cluster, member, released)
         put_some()  # into pages whose checksums it does not know of
-        exchange(cluster, member, TODAYS)
-        eventually(lambda: all_summed(member), "checksums of all pages", timeout_s=60.0)
+        upgrade()
         found = {pair.key for pair in member.client.prefix(b"key ").kvs}
         assert len(found) == next(numbers) == 3 * PUTS
         assert b"damaged" not in member.log()
