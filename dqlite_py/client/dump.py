@@ -3,7 +3,7 @@
 A dump preserves rowids, because full-text indexes and applications refer to them. A virtual table
 is refilled with INSERT statements, which servers accept. If that would not reproduce the table
 (a contentless full-text index, for example), the dump writes its shadow tables as ``sqlite3``
-does, and only SQLite itself can load that dump.
+does. SQLite and /db/load accept such a dump; the driver and the shell refuse it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""What can be told of a statement from its first words, without parsing SQL.
+"""Classifies statements for the driver.
 
-Only routes depend on it: a read goes to the member asked, everything else to the leader. The server
-judges for itself, and refuses what would write where only reads belong.
+The first words decide the route: a read goes to the connected member, everything else to the
+leader. A mistake there is harmless, because the server refuses a write in a query. Transaction
+control is parsed completely, because the driver carries it out itself.
 """
 
 from __future__ import annotations

@@ -111,7 +111,7 @@ class FlippedBits(Nemesis):
 
 
 class FlippedDatabaseBits(FlippedBits):
-    """The same in database files, whose pages have no checksums: nothing is promised."""
+    """Flips bits in database files instead of the log."""
 
     name = "corrupt-db"
     kinds: ClassVar[dict[str, Callable[[Path], bool]]] = {"database": _ending(DATABASE)}
