@@ -1,0 +1,52 @@
+"""Free-space thresholds: how much of a member's disk each kind of write must leave free.
+
+As a disk fills, SQL writes are refused first, then temporary files, and etcd's keys last. What
+remains below the last floor is the reserve: it is for the log, for checkpoints, and for the
+deletions that free space.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Final
+
+from dqlite_py.records import dataclass
+from dqlite_py.seams import Disk
+
+NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
+
+_MIB: Final = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Floors:
+    """The free bytes that must remain on one disk after each kind of write."""
+
+    sql_bytes: int  # writes that make an SQL database larger, and restores
+    temporary_bytes: int  # spooled results, sort files, and copies for backups and members
+    keys_bytes: int  # writes that add etcd keys or leases; the rest is the reserve
+    reserve_bytes: int  # any write of a client, even one that frees space
+
+    @staticmethod
+    def for_capacity(capacity_bytes: int) -> Floors:
+        """Return the floors of a file system of this total size.
+
+        SQL leaves 2% free (64 MiB to 1 GiB), and keys leave 0.5% (32 MiB to 256 MiB).
+        """
+        sql_bytes = min(max(capacity_bytes // 50, 64 * _MIB), 1024 * _MIB)
+        keys_bytes = min(max(capacity_bytes // 200, 32 * _MIB), 256 * _MIB)
+        return Floors(sql_bytes, (sql_bytes + keys_bytes) // 2, keys_bytes, keys_bytes // 2)
+
+
+SMALLEST_FLOORS: Final = Floors.for_capacity(0)
+
+
+def temporary_room_bytes(disk: Disk, directory: str) -> int:
+    """Return how many more bytes of temporary files fit in an existing ``directory``. Blocks."""
+    return max(0, disk.free_bytes(directory) - SMALLEST_FLOORS.temporary_bytes)
+
+
+def require_room(disk: Disk, directory: str, size_bytes: int) -> None:
+    """Raise OSError (ENOSPC) unless a temporary file of ``size_bytes`` fits. Blocks."""
+    if temporary_room_bytes(disk, directory) < max(1, size_bytes):
+        raise OSError(errno.ENOSPC, "the remaining free space is reserved for the log")
