@@ -19,7 +19,7 @@ from typing import Any
 
 from dqlite_py.config import ObservingConfig
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.system.log_fields import fields_of, quoted, with_fields
+from dqlite_py.system.log_fields import fields_of, printable, quoted, with_fields
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ class LineFormatter(logging.Formatter):
         parts = [_time_of(record), record.levelname, with_fields(record)]
         if record.exc_info:
             parts.append(f"error={quoted(self.formatException(record.exc_info))}")
-        return " ".join(parts).replace("\n", "\\n")
+        return printable(" ".join(parts))
 
 
 class JsonFormatter(logging.Formatter):
@@ -51,7 +51,7 @@ class JsonFormatter(logging.Formatter):
         }
         if record.exc_info:
             fields["stacktrace"] = self.formatException(record.exc_info)
-        return json.dumps(fields, default=str, separators=(",", ":"), ensure_ascii=False)
+        return printable(json.dumps(fields, default=str, separators=(",", ":"), ensure_ascii=False))
 
 
 _ZAP_LEVELS = {"WARNING": "warn", "CRITICAL": "fatal"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from typing import Any, Final
 
@@ -21,12 +22,19 @@ def with_fields(record: logging.LogRecord) -> str:
 
 
 def quoted(value: Any) -> str:
-    """Return ``value`` as text, in quotes when it is empty or holds blanks or quotes."""
+    """Return ``value`` as text; quote it if it is empty, has blanks or quotes, or needs escapes."""
     text = str(value)
-    if text and not any(character.isspace() or character in '"=' for character in text):
+    if text and text.isprintable() and not any(character in text for character in ' "='):
         return text
-    escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
+    escaped = printable(text.replace("\\", "\\\\").replace('"', '\\"'))
     return f'"{escaped}"'
+
+
+def printable(text: str) -> str:
+    """Replace line breaks, terminal controls and other unprintable characters by JSON escapes."""
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in text)
 
 
 class FieldsTold(logging.Handler):

@@ -1,0 +1,124 @@
+"""The audit log: security-relevant events as structured records of the logger ``dqlite_py.audit``.
+
+Callers pass names, numbers and flags only: never a password, token, hash, key material, SQL text or
+the text of an error, which may quote any of these. See docs/audit-log.md for the events.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from dataclasses import field
+from enum import StrEnum
+from typing import Final
+
+from dqlite_py.records import dataclass
+
+log = logging.getLogger("dqlite_py.audit")
+
+WINDOW_S: Final = 60.0
+ROUTINE_LINES: Final = 10  # per window, source and client address
+CHANGE_LINES: Final = 1000  # the same, for successful administrative changes
+MAX_CLIENTS: Final = 16  # per window and source; further addresses share OTHER
+MAX_SOURCES: Final = 10_000  # per window; further users share OTHER
+MAX_FIELD_CHARS: Final = 200
+OTHER: Final = "(other)"
+
+Value = str | int | bool
+
+
+class Outcome(StrEnum):
+    """How an audited operation ended."""
+
+    OK = "ok"
+    DENIED = "denied"  # authentication or authorization failed
+    FAILED = "failed"  # it failed for another reason
+    UNKNOWN = "unknown"  # it timed out or was cancelled, and may have taken effect
+
+
+def write(
+    event: str, outcome: Outcome = Outcome.OK, *, user: str = "", client: str = "", **fields: Value
+) -> None:
+    """Log an event without a rate limit. Use `AuditLog` for events that a client can repeat.
+
+    ``user`` is the authenticated user and ``client`` its address; each is empty if there is none.
+    Field names must not be attributes of `logging.LogRecord`, such as ``name``.
+    """
+    head = {"event": event, "outcome": outcome.value, "user": user, "client": client}
+    extra = {key: _shortened(value) for key, value in (head | fields).items()}
+    log.log(logging.INFO if outcome is Outcome.OK else logging.WARNING, "audit", extra=extra)
+
+
+def _shortened(value: Value) -> Value:
+    if isinstance(value, str) and len(value) > MAX_FIELD_CHARS:
+        return value[:MAX_FIELD_CHARS] + "..."
+    return value
+
+
+@dataclass(slots=True)
+class _Usage:
+    """The events of one source from one client address in the current window."""
+
+    written: int = 0
+    suppressed: Counter[str] = field(default_factory=Counter)  # by event
+
+
+class AuditLog:
+    """A rate-limited audit log. Event loop only.
+
+    Each *source* has its own allowance, so a flood suppresses only more of the same. A source is a
+    user, an outcome and an event. Failures other than logins count as one event per user, which
+    keeps the number of sources that an anonymous client can create small.
+    """
+
+    def __init__(self) -> None:
+        self._window: dict[tuple[str, Outcome, str], dict[str, _Usage]] = {}
+
+    def record(
+        self,
+        event: str,
+        outcome: Outcome = Outcome.OK,
+        *,
+        user: str = "",
+        client: str = "",
+        is_change: bool = False,
+        **fields: Value,
+    ) -> None:
+        """Log an event like `write`, or count it for the summary of this window.
+
+        ``is_change`` marks an administrative change, which has a larger allowance if it succeeded.
+        """
+        usage = self._usage(event, outcome, user, client)
+        if usage.written < (CHANGE_LINES if is_change and outcome is Outcome.OK else ROUTINE_LINES):
+            usage.written += 1
+            write(event, outcome, user=user, client=client, **fields)
+        else:
+            usage.suppressed[event] += 1
+
+    async def run(self) -> None:
+        """End a window every ``WINDOW_S``, and the last one when cancelled."""
+        try:
+            while True:
+                await asyncio.sleep(WINDOW_S)
+                self.end_window()
+        finally:
+            self.end_window()
+
+    def end_window(self) -> None:
+        """Log how many events were suppressed, and renew every allowance."""
+        window, self._window = self._window, {}
+        for (user, outcome, _), clients in window.items():
+            for client, usage in clients.items():
+                for event, count in usage.suppressed.items():
+                    write(event, outcome, user=user, client=client, suppressed=count)
+
+    def _usage(self, event: str, outcome: Outcome, user: str, client: str) -> _Usage:
+        group = event if outcome is Outcome.OK or event == "login" else ""
+        source = user, outcome, group
+        if source not in self._window and len(self._window) >= MAX_SOURCES:
+            source = OTHER, outcome, group
+        clients = self._window.setdefault(source, {})
+        if client not in clients and len(clients) >= MAX_CLIENTS:
+            client = OTHER
+        return clients.get(client) or clients.setdefault(client, _Usage())
