@@ -135,6 +135,12 @@ class Disk(Protocol):
     def free_bytes(self, path: str) -> int:
         """Return how much more may be written to the file system of an existing ``path``."""
 
+    def capacity_bytes(self, path: str) -> int:
+        """Return the total size of the file system of an existing ``path``."""
+
+    def allocate(self, path: str, length: int) -> None:
+        """Create ``path`` unless it exists, and give its first ``length`` bytes disk blocks."""
+
     def lock(self, path: str) -> Callable[[], None]:
         """Take the exclusive lock file ``path``; return its release.
 

@@ -8,12 +8,13 @@ import logging
 import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 
 log = logging.getLogger(__name__)
 
 SLOW_S = 1.0
 """Seconds after which making data durable is told of (etcd behaviour): elections depend on it."""
+_ZEROS_BYTES = 64 << 10  # written at once where the file system cannot preallocate
 
 
 def _tell_slow(descriptor: int, took_s: float) -> None:
@@ -159,6 +160,23 @@ class OsDisk:
         """Return how much more may be written to the file system of an existing ``path``."""
         found = os.statvfs(path)
         return found.f_bavail * found.f_frsize
+
+    def capacity_bytes(self, path: str) -> int:
+        """Return the total size of the file system of an existing ``path``."""
+        found = os.statvfs(path)
+        return found.f_blocks * found.f_frsize
+
+    def allocate(self, path: str, length: int) -> None:
+        """Create ``path`` unless it exists, and give its first ``length`` bytes disk blocks."""
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        with closing(OsFile(descriptor)) as file:
+            try:
+                os.posix_fallocate(descriptor, 0, length)
+            except OSError as error:
+                if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
+                    raise
+                for at in range(file.size(), length, _ZEROS_BYTES):
+                    file.pwrite(bytes(min(_ZEROS_BYTES, length - at)), at)
 
     def lock(self, path: str) -> Callable[[], None]:
         """Take the exclusive lock file ``path``; return its release.

@@ -12,6 +12,9 @@ A failed ``fdatasync`` behaves as on Linux: it writes some of the dirty sectors 
 them clean. Reads return the new bytes from the page cache, later syncs succeed without writing
 them, and they revert at a power cut or when they are evicted. A failed directory sync leaves its
 changes pending, because journaling file systems never drop them and then accept more writes.
+
+A disk with a ``capacity`` fills up: a write stores what fits and then fails with ENOSPC. Writing
+over existing bytes needs no space, and a removed file keeps its space until it is closed.
 """
 
 from __future__ import annotations
@@ -19,12 +22,18 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 from random import Random
+from weakref import WeakSet
 
 SECTOR_BYTES = 512
 
 
 class PowerCut(Exception):
     """The simulated machine lost power; nothing works until ``crash`` has been called."""
+
+
+def no_space() -> OSError:
+    """Return the error of a full disk."""
+    return OSError(errno.ENOSPC, "No space left on device")
 
 
 def failing_sync(
@@ -50,6 +59,7 @@ class _Inode:
         self.current = bytearray()
         self.durable = bytearray()
         self.dirty: set[int] = set()
+        self.handles: WeakSet[SimulatedFile] = WeakSet()
         self.cached_only: set[int] = set()  # clean sectors that a failed sync did not write
 
     def write(self, data: bytes, offset: int) -> None:
@@ -130,6 +140,7 @@ class SimulatedFile:
         self._inode = inode
         self._life = disk.crashes
         self._open = True
+        inode.handles.add(self)
 
     def _enter(self, operation: str) -> None:
         assert self._open, f"{self._path} is closed"
@@ -142,6 +153,11 @@ class SimulatedFile:
 
     def pwrite(self, data: bytes, offset: int) -> None:
         self._enter("pwrite")
+        end = self._disk.room_for(self._inode, offset + len(data))
+        if end < offset + len(data):
+            if end > offset:
+                self._inode.write(data[: end - offset], offset)
+            raise no_space()
         self._inode.write(data, offset)
 
     def fdatasync(self) -> None:
@@ -162,6 +178,7 @@ class SimulatedFile:
 
     def close(self) -> None:
         self._open = False
+        self._inode.handles.discard(self)
 
 
 class SimulatedDisk:
@@ -189,6 +206,10 @@ class SimulatedDisk:
         self.fault: Callable[[str, str], OSError | None] | None = None
         self.trace: list[str] = []
         self.free = 1 << 40  # bytes, as far as anybody asks; writing does not lessen it
+        self.capacity = 0  # bytes; if it is set, it replaces ``free`` and the disk can fill up
+        self.foreign_bytes = 0  # of the capacity, used by another program
+        self.greed = 0.0  # the chance that it takes all free space just before a file grows
+        self._removed: list[_Inode] = []  # files without a name that may still be open
 
     # --- what tests do ---------------------------------------------------------------------------
     def crash(self) -> None:
@@ -208,6 +229,7 @@ class SimulatedDisk:
         self._unsynced.clear()
         self._names = dict(self._durable_names)
         self._directories = set(self._durable_directories)
+        self._removed.clear()
         self._locks.clear()
         self._dead = False
         self.cut_power_at = None
@@ -215,10 +237,38 @@ class SimulatedDisk:
 
     def kill(self) -> None:
         """End the program alone: what it wrote is there, and as uncertain as before."""
+        self._removed.clear()
         self._locks.clear()
         self._dead = False
         self.cut_power_at = None
         self.crashes += 1
+
+    def used_bytes(self) -> int:
+        """Return the space that files take, in whole sectors."""
+        self._removed = [inode for inode in self._removed if inode.handles]
+        return sum(_in_sectors(len(one.current)) for one in (*self._names.values(), *self._removed))
+
+    def fill(self, leaving_bytes: int = 0) -> None:
+        """Let another program take all free space but ``leaving_bytes``."""
+        assert self.capacity
+        taken_bytes = self.capacity - self.used_bytes() - leaving_bytes
+        self.foreign_bytes = max(self.foreign_bytes, taken_bytes)
+
+    def unfill(self) -> None:
+        """Let the other program delete its files and stop."""
+        self.foreign_bytes, self.greed = 0, 0.0
+
+    def room_for(self, inode: _Inode, length: int) -> int:
+        """Return ``length``, or less if the file cannot become so long."""
+        held_bytes = _in_sectors(len(inode.current))
+        if not self.capacity or length <= held_bytes:
+            return length
+        if self.greed and self._random.random() < self.greed:
+            self.fill()
+        return min(length, held_bytes + self._unused_bytes() // SECTOR_BYTES * SECTOR_BYTES)
+
+    def _unused_bytes(self) -> int:
+        return max(0, self.capacity - self.foreign_bytes - self.used_bytes())
 
     def evict(self, share: float = 1.0) -> None:
         """Drop ``share`` of the page cache, losing the sectors that failed syncs left there."""
@@ -303,7 +353,9 @@ class SimulatedDisk:
         self.enter("unlink", path)
         if path not in self._names:
             raise FileNotFoundError(path)
-        del self._names[path]
+        inode = self._names.pop(path)
+        if self.capacity:
+            self._removed.append(inode)
         self._unsynced.append(("unlink", path, path, None))
 
     def mkdir(self, path: str) -> None:
@@ -353,7 +405,21 @@ class SimulatedDisk:
 
     def free_bytes(self, path: str) -> int:
         assert self.exists(path)
-        return self.free
+        return self._unused_bytes() if self.capacity else self.free
+
+    def capacity_bytes(self, path: str) -> int:
+        del path
+        return self.capacity
+
+    def allocate(self, path: str, length: int) -> None:
+        file = self.open(path, create=path not in self._names)
+        try:
+            self.enter("allocate", path)
+            size_bytes = len(self._names[path].current)
+            if size_bytes < length:
+                file.pwrite(bytes(length - size_bytes), size_bytes)
+        finally:
+            file.close()
 
     def lock(self, path: str) -> Callable[[], None]:
         self.enter("lock", path)
@@ -383,6 +449,10 @@ class SimulatedDisk:
             if kind == "rename":
                 self._durable_names.pop(source, None)
             self._durable_names[target] = inode
+
+
+def _in_sectors(length: int) -> int:
+    return -(-length // SECTOR_BYTES) * SECTOR_BYTES
 
 
 def _parent(path: str) -> str:
