@@ -6,6 +6,7 @@ is it the caller's fault (``RequestRefused``), must the process stop (``Fatal``)
 
 from __future__ import annotations
 
+import errno
 from typing import Any, ClassVar
 
 
@@ -84,6 +85,24 @@ class DiskFailed(Fatal):
     """The operating system reported an error while reading or writing; nothing after it is safe."""
 
     FIELDS = ("path", "detail")
+    path: str
+    detail: str
+
+
+class DiskFull(DiskFailed):
+    """The disk or the quota has no space left for a write.
+
+    Callers that can safely repeat or refuse the operation catch it. Uncaught, it stops the replica.
+    """
+
+    def __str__(self) -> str:
+        return f"cannot write {self.path}: the disk is full ({self.detail}). Free some space"
+
+
+def disk_failure(path: str, error: OSError) -> DiskFailed:
+    """Return the error to raise for a write that the operating system has refused."""
+    kind = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else DiskFailed
+    return kind(path=path, detail=str(error))
 
 
 class InvariantBroken(Fatal):
