@@ -20,22 +20,32 @@ _MIB: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Floors:
-    """The free bytes that must remain on one disk after each kind of write."""
+    """The free bytes that must remain on one disk after each kind of write, highest first."""
 
     sql_bytes: int  # writes that make an SQL database larger, and restores
     temporary_bytes: int  # spooled results, sort files, and copies for backups and members
-    keys_bytes: int  # writes that add etcd keys or leases; the rest is the reserve
-    reserve_bytes: int  # any write of a client, even one that frees space
+    in_place_bytes: int  # SQL writes that fit into the pages that their database has
+    keys_bytes: int  # writes that add etcd keys or leases
+    reserve_bytes: int  # large SQL deletions
 
     @staticmethod
     def for_capacity(capacity_bytes: int) -> Floors:
-        """Return the floors of a file system of this total size.
+        """Return the floors of a file system of this total size; 0 means that it is unknown.
 
-        SQL leaves 2% free (64 MiB to 1 GiB), and keys leave 0.5% (32 MiB to 256 MiB).
+        SQL leaves 2% free (64 MiB to 1 GiB), and keys leave 0.5% (32 MiB to 256 MiB). On a disk of
+        less than 256 MiB they leave a quarter and an eighth.
         """
-        sql_bytes = min(max(capacity_bytes // 50, 64 * _MIB), 1024 * _MIB)
-        keys_bytes = min(max(capacity_bytes // 200, 32 * _MIB), 256 * _MIB)
-        return Floors(sql_bytes, (sql_bytes + keys_bytes) // 2, keys_bytes, keys_bytes // 2)
+        least_bytes = min(64 * _MIB, capacity_bytes // 4 or 64 * _MIB)
+        sql_bytes = min(max(capacity_bytes // 50, least_bytes), 1024 * _MIB)
+        keys_bytes = min(max(capacity_bytes // 200, least_bytes // 2), 256 * _MIB)
+        step_bytes = (sql_bytes - keys_bytes) // 4
+        return Floors(
+            sql_bytes=sql_bytes,
+            temporary_bytes=sql_bytes - step_bytes,
+            in_place_bytes=sql_bytes - 2 * step_bytes,
+            keys_bytes=keys_bytes,
+            reserve_bytes=keys_bytes // 2,
+        )
 
 
 SMALLEST_FLOORS: Final = Floors.for_capacity(0)
@@ -43,7 +53,8 @@ SMALLEST_FLOORS: Final = Floors.for_capacity(0)
 
 def temporary_room_bytes(disk: Disk, directory: str) -> int:
     """Return how many more bytes of temporary files fit in an existing ``directory``. Blocks."""
-    return max(0, disk.free_bytes(directory) - SMALLEST_FLOORS.temporary_bytes)
+    floors = Floors.for_capacity(disk.capacity_bytes(directory))
+    return max(0, disk.free_bytes(directory) - floors.temporary_bytes)
 
 
 def require_room(disk: Disk, directory: str, size_bytes: int) -> None:
