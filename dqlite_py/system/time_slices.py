@@ -1,0 +1,164 @@
+"""Time slices for the threads that run users' SQL.
+
+Every database has threads of its own, so the operating system would give a user with many
+statements most of the CPU, and all of these threads would compete with the event loop for the GIL.
+Instead, such a thread calls ``wait_for_slice`` whenever SQLite reports progress, and sleeps there
+until it is its tenant's turn. The scheduler belongs to the process, as the GIL does.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import deque
+from time import monotonic
+from typing import Final
+
+SLICE_S: Final = 0.004
+"""A job that has had one full slice is long, and competes for the few places of long jobs."""
+LEASE_S: Final = 0.05
+"""A job that does not report for so long waits for a disk or a client, and loses its place."""
+MAX_SHORT_JOBS: Final = 4
+_MAX_LONG_JOBS: Final = 4  # on any machine: each of them needs the GIL for every row
+_MAX_POLL_S: Final = 0.5
+
+
+class Job:
+    """One thread's current job, as the scheduler sees it."""
+
+    __slots__ = ("is_long", "since_s", "tenant", "wakeup")
+
+    def __init__(self, tenant: str) -> None:
+        self.tenant = tenant
+        self.is_long = False
+        self.since_s: float | None = None  # the start of its slice; None while it has none
+        self.wakeup: threading.Lock | None = None  # locked while its thread sleeps
+
+
+class RoundRobin:
+    """Assigns a few places to jobs: tenants take turns, and so do the jobs of each tenant.
+
+    It has no clock and no threads. The methods return the jobs that have just been given a place.
+    """
+
+    def __init__(self, places: int) -> None:
+        self._places = places
+        self.running: dict[Job, float] = {}  # with the start of each slice, the oldest first
+        self.waiting = 0
+        self._queues: dict[str, deque[Job]] = {}  # by tenant, in the order of their turns
+
+    def add(self, job: Job, now_s: float) -> list[Job]:
+        """Queue a job. If it has a place, it gives that up first."""
+        self.running.pop(job, None)
+        job.since_s = None
+        self._queues.setdefault(job.tenant, deque()).append(job)
+        self.waiting += 1
+        return self.assign(now_s)
+
+    def remove(self, job: Job, now_s: float) -> list[Job]:
+        """Free the place of a job that does not wait, unless it has lost it already."""
+        self.running.pop(job, None)
+        return self.assign(now_s) if self.waiting else []
+
+    def assign(self, now_s: float) -> list[Job]:
+        """Fill the places that are free, or whose lease has expired."""
+        running, queues, started = self.running, self._queues, []
+        while queues:
+            if len(running) >= self._places:
+                oldest, since_s = next(iter(running.items()))
+                if now_s - since_s < LEASE_S:
+                    break
+                del running[oldest]
+            tenant = next(iter(queues))
+            queue = queues.pop(tenant)
+            job = queue.popleft()
+            if queue:
+                queues[tenant] = queue
+            self.waiting -= 1
+            running[job] = job.since_s = now_s
+            started.append(job)
+        return started
+
+
+class Scheduler:
+    """Lets threads sleep until their jobs have a place. Thread-safe.
+
+    New jobs have places of their own, so a short statement never waits for a long one.
+    """
+
+    def __init__(self, long_places: int, short_places: int = MAX_SHORT_JOBS) -> None:
+        self._lock = threading.Lock()
+        self._short = RoundRobin(short_places)
+        self._long = RoundRobin(long_places)
+
+    def wait(self, job: Job) -> None:
+        """Return when the job has a new slice. One that has had a slice is long from now on."""
+        with self._lock:
+            now_s = monotonic()
+            if job.since_s is not None and not job.is_long:
+                job.is_long = True
+                _wake(self._short.remove(job, now_s))
+            places = self._long if job.is_long else self._short
+            _wake(places.add(job, now_s))
+            if job.since_s is not None:
+                return
+            job.wakeup = wakeup = threading.Lock()
+            wakeup.acquire()
+        # The sleepers check for expired leases: together, about once per lease.
+        while not wakeup.acquire(timeout=min(LEASE_S * max(1, places.waiting), _MAX_POLL_S)):
+            with self._lock:
+                _wake(places.assign(monotonic()))
+
+    def release(self, job: Job) -> None:
+        """Free the job's place."""
+        with self._lock:
+            _wake((self._long if job.is_long else self._short).remove(job, monotonic()))
+
+
+def _wake(jobs: list[Job]) -> None:
+    for job in jobs:
+        wakeup, job.wakeup = job.wakeup, None
+        if wakeup is not None:
+            wakeup.release()
+
+
+def _cpu_count() -> int:
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+class _ThreadState(threading.local):
+    may_sleep = False
+    job: Job | None = None
+
+
+_SCHEDULER: Final = Scheduler(min(max(1, _cpu_count() - 1), _MAX_LONG_JOBS))
+_THREAD: Final = _ThreadState()
+
+
+def enroll_thread() -> None:
+    """Let ``wait_for_slice`` suspend this thread, which calls ``release_slice`` after each job."""
+    _THREAD.may_sleep = True
+
+
+def wait_for_slice(tenant: str) -> None:
+    """Return at once while this thread's slice lasts; otherwise sleep until it has the next one.
+
+    Does nothing on a thread that is not enrolled, such as that of the event loop.
+    """
+    job = _THREAD.job
+    if job is None:
+        if not _THREAD.may_sleep:
+            return
+        job = _THREAD.job = Job(tenant)
+    elif job.since_s is not None and monotonic() - job.since_s < SLICE_S:
+        return
+    job.tenant = tenant  # a batch of writes has requests of several tenants
+    _SCHEDULER.wait(job)
+
+
+def release_slice() -> None:
+    """Give up this thread's slice, because its job has ended or is about to sleep."""
+    job = _THREAD.job
+    if job is not None:
+        _THREAD.job = None
+        _SCHEDULER.release(job)
