@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import NoReturn, Protocol, TypeVar
 
 T = TypeVar("T")
@@ -161,6 +162,10 @@ def replace_file(disk: Disk, path: str, data: bytes) -> None:
     try:
         file.pwrite(data, 0)
         file.fdatasync()
+    except OSError:
+        with suppress(OSError):  # the first error is the one to report
+            disk.unlink(temporary)
+        raise
     finally:
         file.close()
     disk.rename(temporary, path)

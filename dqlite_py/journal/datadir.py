@@ -11,9 +11,9 @@ from zlib import crc32
 from dqlite_py.errors import (
     CorruptFile,
     DataDirInUse,
-    DiskFailed,
     NewerFormat,
     StartRefused,
+    disk_failure,
 )
 from dqlite_py.journal import token_file
 from dqlite_py.records import dataclass
@@ -66,7 +66,7 @@ class DataDir:
                 "stop that one first"
             ) from error
         except OSError as error:
-            raise DiskFailed(path=path, detail=str(error)) from error
+            raise disk_failure(path, error) from error
         directory = cls(disk, path, release)
         try:
             directory.identity = directory._load_identity()
@@ -204,7 +204,7 @@ class DataDir:
                 self._disk.unlink(path)
                 self._disk.sync_dir(self.path)
         except OSError as error:
-            raise DiskFailed(path=path, detail=str(error)) from error
+            raise disk_failure(path, error) from error
 
     def _sync_names(self) -> None:
         """Sync the directories in which the previous process may have left an unsynced rename.
@@ -218,7 +218,7 @@ class DataDir:
                 if self._disk.exists(folder):
                     self._disk.sync_dir(folder)
         except OSError as error:
-            raise DiskFailed(path=self.path, detail=str(error)) from error
+            raise disk_failure(self.path, error) from error
 
     def _load_identity(self) -> Identity | None:
         document = self.load_document(IDENTITY_FILE)
@@ -239,7 +239,7 @@ class DataDir:
                 generations = self._disk.listdir(self.databases_path)
             held = any(self._disk.listdir(f"{self.databases_path}/{one}") for one in generations)
         except OSError as error:
-            raise DiskFailed(path=self.databases_path, detail=str(error)) from error
+            raise disk_failure(self.databases_path, error) from error
         if held:
             raise CorruptFile(
                 path=f"{self.path}/{IDENTITY_FILE}",
@@ -251,7 +251,7 @@ class DataDir:
         try:
             found = self._disk.listdir(self.raft_path) if self._disk.exists(self.raft_path) else []
         except OSError as error:
-            raise DiskFailed(path=self.raft_path, detail=str(error)) from error
+            raise disk_failure(self.raft_path, error) from error
         if strange := [name for name in found if not name.endswith(LOG_SUFFIXES)]:
             raise StartRefused(
                 reason=f"{self.raft_path}/{strange[0]} is no file of a server: this folder belongs "
@@ -271,13 +271,13 @@ class DataDir:
         except FileNotFoundError:
             return None
         except OSError as error:
-            raise DiskFailed(path=path, detail=str(error)) from error
+            raise disk_failure(path, error) from error
 
     def _replace(self, path: str, data: bytes) -> None:
         try:
             replace_file(self._disk, path, data)
         except OSError as error:
-            raise DiskFailed(path=path, detail=str(error)) from error
+            raise disk_failure(path, error) from error
 
 
 def _check(document: dict[str, Any]) -> str:
@@ -302,7 +302,7 @@ def load_sealed(disk: Disk, path: str, magic: bytes, version: int) -> bytes | No
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise DiskFailed(path=path, detail=str(error)) from error
+        raise disk_failure(path, error) from error
     if len(data) < _HEADER.size:
         raise CorruptFile(path=path, detail="the file is too short for its header")
     found_magic, found, length, checksum = _HEADER.unpack_from(data)
@@ -327,4 +327,4 @@ def store_sealed(disk: Disk, path: str, magic: bytes, version: int, body: bytes)
     try:
         replace_file(disk, path, header + body)
     except OSError as error:
-        raise DiskFailed(path=path, detail=str(error)) from error
+        raise disk_failure(path, error) from error

@@ -1,15 +1,13 @@
-"""The writing half of the log: one thread, private state, one write and one sync per call.
-
-Segments are made ready ahead of their use: zeroed, of full length, durable.
-"""
+"""The writing half of the log: one thread, private state, one write and one sync per call."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
-from dqlite_py.errors import DiskFailed, InvariantBroken
-from dqlite_py.journal.recovery import SPARE_SUFFIX, Segment, segment_path
+from dqlite_py.errors import DiskFailed, DiskFull, InvariantBroken, disk_failure
+from dqlite_py.journal.recovery import Recovered, Segment, segment_path
 from dqlite_py.journal.segment import (
     DATA_START,
     Placement,
@@ -18,11 +16,14 @@ from dqlite_py.journal.segment import (
     encode_batch,
     seed_of,
 )
+from dqlite_py.journal.spares import SparePool, write_zeros
 from dqlite_py.raft import Entry, HardState
 from dqlite_py.records import dataclass
-from dqlite_py.seams import Disk, DiskFile
+from dqlite_py.seams import Disk
 
-ZEROS_BYTES: Final = 64 << 10  # written at once: the thread's heap keeps them
+# Entries leave the last 1/256 of a segment free. When no new segment can be made, that space takes
+# the commit index without which no checkpoint can free the log.
+_STATE_SHARE: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,12 +32,14 @@ class StorageLimits:
 
     ``first_segment_bytes`` is the length of a segment for which none was prepared: small, because
     its zeroing is waited for. ``step_bytes`` is how much one ``prepare`` call zeroes.
+    ``reserve_bytes`` is the ballast that is held for a full disk; see ``reserve.py``.
     """
 
     segment_bytes: int = 16 << 20
     first_segment_bytes: int = 1 << 20
     step_bytes: int = 1 << 20
     cache_bytes: int = 4 << 20
+    reserve_bytes: int = 32 << 20
 
 
 class AppendBatch(NamedTuple):
@@ -67,133 +70,45 @@ class WriteResult(NamedTuple):
     synced: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Spare:
-    """A zeroed file that becomes a segment by being written and renamed."""
-
-    path: str
-    file: DiskFile
-    length: int
-
-
-class SparePool:
-    """Keeps one spare segment ready.
-
-    ``prepare`` may run on a thread of its own, at most one at a time, while another calls
-    ``take``: the only thing they share is one reference, set by one side when it is empty and
-    emptied by the other when it is set.
-    """
-
-    def __init__(self, disk: Disk, directory: str, segment_bytes: int, step_bytes: int) -> None:
-        self._disk = disk
-        self._directory = directory
-        self._segment_bytes = segment_bytes
-        self._step_bytes = step_bytes
-        self._ready: Spare | None = None
-        self._growing: Spare | None = None
-        self._made = 0  # by ``take``
-        self._ahead = 0  # by ``prepare``
-        self._closed = False
-
-    def has_spare(self) -> bool:
-        """Tell, on any thread, whether there is nothing to prepare."""
-        return self._ready is not None
-
-    def prepare(self) -> bool:
-        """Do one step of zeroing; return whether another is needed.
-
-        A step writes and syncs ``step_bytes``. Raises DiskFailed.
-        """
-        if self._ready is not None or self._closed:
-            return False
-        grown = self._growing
-        if grown is None:
-            # A name of its own: the one before may not have been renamed yet by the other thread.
-            self._ahead += 1
-            grown = self._create(f"ahead-{self._ahead}", 0)
-        length = self._extend(grown, min(self._step_bytes, self._segment_bytes - grown.length))
-        grown = Spare(grown.path, grown.file, length)
-        if length < self._segment_bytes:
-            self._growing = grown
-            return True
-        self._growing = None
-        self._ready = grown
-        return False
-
-    def take(self, needed_bytes: int, otherwise_bytes: int) -> Spare:
-        """Return a spare of at least ``needed_bytes``, making one of at least ``otherwise_bytes``
-        on the spot if none is ready. Raises DiskFailed.
-        """
-        spare = self._ready
-        if spare is not None and spare.length >= needed_bytes:
-            self._ready = None
-            return spare
-        self._made += 1
-        made = self._create(f"now-{self._made}", 0)
-        length = self._extend(made, max(needed_bytes, otherwise_bytes))
-        return Spare(made.path, made.file, length)
-
-    def close(self) -> None:
-        """Let go of the files held; the next start removes them.
-
-        One that is just growing is not closed under the thread that writes to it: its descriptor
-        might by then belong to another file. It closes when the last reference goes.
-        """
-        self._closed = True
-        if self._ready is not None:
-            self._ready.file.close()
-        self._ready = self._growing = None
-
-    def _create(self, label: str, length: int) -> Spare:
-        path = f"{self._directory}/spare-{label}{SPARE_SUFFIX}"
-        try:
-            return Spare(path, self._disk.open(path, create=True), length)
-        except OSError as error:
-            raise DiskFailed(path=path, detail=str(error)) from error
-
-    def _extend(self, spare: Spare, more_bytes: int) -> int:
-        end = spare.length + more_bytes
-        zeros = bytes(min(more_bytes, ZEROS_BYTES))
-        try:
-            for at in range(spare.length, end, len(zeros) or 1):
-                spare.file.pwrite(zeros[: end - at], at)
-            spare.file.fdatasync()
-        except OSError as error:
-            raise DiskFailed(path=spare.path, detail=str(error)) from error
-        return end
-
-
 class LogWriter:
     """Appends batches. Every method blocks and belongs to one thread.
 
     After a DiskFailed every later call fails too: what a failed sync left on the disk is unknown,
     and a second sync that succeeds proves nothing.
+
+    DiskFull is the exception. The call has no effect, and the writer stays usable: before it writes
+    anything else, it durably erases whatever the failed call may have left. A crash before that
+    finds the failed batch whole, torn or absent, as it does any batch that was not acknowledged.
     """
 
     def __init__(
-        self,
-        disk: Disk,
-        directory: str,
-        limits: StorageLimits,
-        spares: SparePool,
-        segments: Sequence[Segment],
-        end: int,
-        last: tuple[int, int],
-        hard_state: HardState,
+        self, disk: Disk, directory: str, limits: StorageLimits, spares: SparePool, found: Recovered
     ) -> None:
+        segments = found.segments
         self._disk = disk
         self._directory = directory
         self._limits = limits
         self._spares = spares
         self._segments = list(segments)
         self._seed = seed_of(segments[-1].header.sequence) if segments else 0
-        self._end = end
-        self._last_index, self._last_term = last
-        self._hard_state = hard_state
+        self._end = found.end
+        self._last_index, self._last_term = found.index.last, found.index.last_term
+        self._hard_state = found.hard_state
         self._unwritten: HardState | None = None
         self._ends_with_entries = bool(segments)
         self._failed: DiskFailed | None = None
+        self._torn_end = 0  # a failed write may have left bytes from ``_end`` up to here
+        self._void: list[str] = []  # files whose removal is not durable yet
         self.bytes_written = 0  # by ``write``
+
+    @property
+    def unallocated_bytes(self) -> int:
+        """How much the log lacks of two empty segments; callable from any thread.
+
+        Free space falls by a segment at a time. Free space minus this falls as entries are written.
+        """
+        unused_bytes = max(0, self._segments[-1].header.length - self._end)
+        return max(0, 2 * self._limits.segment_bytes - unused_bytes - self._spares.allocated_bytes)
 
     def write(self, batches: Sequence[AppendBatch]) -> WriteResult:
         """Append all batches as one; durable on return if any of them must be.
@@ -204,7 +119,7 @@ class LogWriter:
         if self._failed is not None:
             raise self._failed
         entries: list[Entry] = []
-        must_write = False
+        must_write, unwritten = False, self._unwritten
         for batch in batches:
             entries += batch.entries
             must_write = must_write or batch.must_sync
@@ -212,7 +127,11 @@ class LogWriter:
                 self._unwritten = _merge(self._unwritten or self._hard_state, batch.hard_state)
         if not entries and not must_write:
             return WriteResult(self._segments[-1], (), (), self._unwritten, False, 0, False)
-        result = self._append(entries, self._unwritten)
+        try:
+            result = self._append(entries, self._unwritten)
+        except DiskFull:
+            self._unwritten = unwritten  # its commit index may cover entries that are not written
+            raise
         self.bytes_written += result.written_bytes
         return result
 
@@ -228,23 +147,50 @@ class LogWriter:
         current = self._unwritten or self._hard_state
         return self.store_hard_state(HardState(current.term, current.vote, commit))
 
-    def drop_below(self, index: int) -> list[int]:
-        """Remove the leading segments that hold no entry above ``index``; return their numbers.
+    def drop_below(self, index: int) -> tuple[list[int], str | None]:
+        """Remove the leading segments that hold no entry above ``index``.
 
         One directory sync each, oldest first, so that what a crash leaves has no hole. The newest
-        segment always stays.
+        segment always stays. Returns their numbers, and the new path of one that was kept to become
+        a spare. If even a removal lacks space, a later call removes the remaining segments.
         """
         self._require_healthy()
-        dropped = []
-        while len(self._segments) > 1 and self._segments[0].max_index <= index:
-            oldest = self._segments.pop(0)
-            try:
-                self._disk.unlink(oldest.path)
+        dropped: list[int] = []
+        reusable = None
+        with suppress(DiskFull):
+            self._clean_up()
+            while len(self._segments) > 1 and self._segments[0].max_index <= index:
+                oldest = self._segments.pop(0)
+                dropped.append(oldest.header.sequence)
+                self._void.append(oldest.path)
+                renamed = None if reusable else self._rename_for_reuse(oldest.path)
+                self._clean_up()
+                reusable = reusable or renamed
+        return dropped, reusable
+
+    def _rename_for_reuse(self, path: str) -> str | None:
+        try:
+            new_path = self._spares.path_for_reuse()
+            if new_path is not None:
+                self._disk.rename(path, new_path)
+        except OSError as error:
+            raise self._fail(path, error) from error
+        return new_path
+
+    def _clean_up(self) -> None:
+        """Durably erase a batch whose write failed, and remove segments that no longer count."""
+        try:
+            if self._torn_end:
+                write_zeros(self._segments[-1].file, self._end, self._torn_end)
+                self._torn_end = 0
+            if self._void:
+                for path in self._void:
+                    with suppress(FileNotFoundError):  # renamed, or removed by an earlier attempt
+                        self._disk.unlink(path)
                 self._disk.sync_dir(self._directory)
-            except OSError as error:
-                raise self._fail(oldest.path, error) from error
-            dropped.append(oldest.header.sequence)
-        return dropped
+                self._void.clear()
+        except OSError as error:
+            raise self._fail(self._directory, error) from error
 
     def restart_at(self, index: int, term: int) -> WriteResult:
         """Begin a log whose first entry will be ``index + 1``; durable on return.
@@ -254,49 +200,58 @@ class LogWriter:
         self._require_healthy()
         current = self._unwritten or self._hard_state
         hard_state = HardState(current.term, current.vote, max(current.commit, index))
+        self._clean_up()
+        result = self._begin_segment((), hard_state, restarts_at=(index, term))
         self._last_index, self._last_term = index, term
-        old = list(self._segments)
-        result = self._begin_segment((), hard_state, restarts=True)
-        self._segments = [self._segments[-1]]
-        try:
-            for segment in old:
-                self._disk.unlink(segment.path)
-            self._disk.sync_dir(self._directory)
-        except OSError as error:
-            raise self._fail(self._directory, error) from error
+        *old, newest = self._segments
+        self._segments = [newest]
+        self._void += [segment.path for segment in old]
+        with suppress(DiskFull):  # the next call removes them before it does anything else
+            self._clean_up()
         return result
 
     def close(self) -> None:
         """Record that the last batch is durable, together with the last commit index."""
         behind = self._ends_with_entries or self._unwritten is not None
         if behind and self._failed is None:
-            self._append((), self._unwritten)
+            with suppress(DiskFull):  # the next start then finds what a crash leaves
+                self._append((), self._unwritten)
 
     def _append(self, entries: Sequence[Entry], hard_state: HardState | None) -> WriteResult:
         self._check(entries, hard_state)
+        if self._torn_end or self._void:
+            self._clean_up()
         segment = self._segments[-1]
         data, placements = encode_batch(self._seed, self._end, hard_state, entries)
-        if self._end + len(data) > segment.header.length:
+        length = segment.header.length
+        if self._end + len(data) > (length - length // _STATE_SHARE if entries else length):
             return self._begin_segment(entries, hard_state)
         try:
             segment.file.pwrite(data, self._end)
             segment.file.fdatasync()
         except OSError as error:
+            self._torn_end = self._end + len(data)
             raise self._fail(segment.path, error) from error
         self._end += len(data)
         self._note(segment, entries, hard_state)
         return WriteResult(segment, entries, placements, hard_state, False, len(data), True)
 
     def _begin_segment(
-        self, entries: Sequence[Entry], hard_state: HardState | None, *, restarts: bool = False
+        self,
+        entries: Sequence[Entry],
+        hard_state: HardState | None,
+        *,
+        restarts_at: tuple[int, int] | None = None,
     ) -> WriteResult:
         """Write header and first batch into a spare, sync it, and only then give it its name."""
         repeated = hard_state or self._hard_state
         needed = DATA_START + batch_bytes_at_most(entries)
+        needed += needed // (_STATE_SHARE - 1)
         spare = self._spares.take((needed + 511) & ~511, self._limits.first_segment_bytes)
         before = self._segments[-1].header.sequence if self._segments else 0
+        last_index, last_term = restarts_at or (self._last_index, self._last_term)
         header = SegmentHeader(
-            before + 1, self._last_index + 1, self._last_term, self._end, spare.length, restarts
+            before + 1, last_index + 1, last_term, self._end, spare.length, restarts_at is not None
         )
         seed = seed_of(before + 1)
         data, placements = encode_batch(seed, DATA_START, repeated, entries)
@@ -307,6 +262,8 @@ class LogWriter:
             self._disk.rename(spare.path, path)
             self._disk.sync_dir(self._directory)
         except OSError as error:
+            spare.file.close()
+            self._void += [spare.path, path]  # it has one of these names
             raise self._fail(path, error) from error
         segment = Segment(header, path, spare.file)
         self._segments.append(segment)
@@ -347,8 +304,10 @@ class LogWriter:
             raise self._failed
 
     def _fail(self, path: str, error: OSError) -> DiskFailed:
-        self._failed = DiskFailed(path=path, detail=str(error))
-        return self._failed
+        failure = disk_failure(path, error)
+        if not isinstance(failure, DiskFull):
+            self._failed = failure
+        return failure
 
 
 def _merge(current: HardState, new: HardState) -> HardState:

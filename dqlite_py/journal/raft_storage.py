@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from dqlite_py.errors import CorruptFile, DiskFailed
-from dqlite_py.journal.log_writer import LogWriter, SparePool, StorageLimits, WriteResult
+from dqlite_py.errors import CorruptFile, DiskFailed, disk_failure
+from dqlite_py.journal.log_writer import LogWriter, StorageLimits, WriteResult
 from dqlite_py.journal.manifest import Manifest
 from dqlite_py.journal.recovery import Recovered, Segment, recover
+from dqlite_py.journal.reserve import Reserve
 from dqlite_py.journal.segment import RECORD_HEADER_BYTES, LogIndex, decode_entry, seed_of
+from dqlite_py.journal.spares import SparePool
 from dqlite_py.raft import (
     Compacted,
     ConfState,
@@ -28,6 +30,7 @@ class Compaction:
 
     manifest: Manifest
     dropped: Sequence[int]
+    reusable: str | None = None  # the new path of a dropped segment that is to become a spare
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +111,7 @@ class RaftStorage:
         found: Recovered,
         writer: LogWriter,
         spares: SparePool,
+        reserve: Reserve,
     ) -> None:
         self._manifest = manifest
         self._index = found.index
@@ -116,6 +120,7 @@ class RaftStorage:
         self._recent = RecentEntries(limits.cache_bytes)
         self._writer = writer
         self._spares = spares
+        self.reserve = reserve
         self.torn_bytes = found.torn_bytes
         self.write = writer.write
         self.store_hard_state = writer.store_hard_state
@@ -142,11 +147,12 @@ class RaftStorage:
         the last batch is concerned), NewerFormat, DiskFailed; the files are unchanged then.
         """
         limits = limits or StorageLimits()
+        reserve = Reserve(disk, directory, limits.reserve_bytes)
         try:
             disk.mkdir(directory)
-            found = recover(disk, directory)
+            found = recover(reserve.disk, directory)
         except OSError as error:
-            raise DiskFailed(path=directory, detail=str(error)) from error
+            raise disk_failure(directory, error) from error
         if found is None and not create:
             raise CorruptFile(path=directory, detail="the log's segments are missing")
         try:
@@ -157,12 +163,11 @@ class RaftStorage:
             raise
         if found is None:
             found = Recovered([], LogIndex(0, 0), HardState(), 0, 0)
-        spares = SparePool(disk, directory, limits.segment_bytes, limits.step_bytes)
-        last = (found.index.last, found.index.last_term)
-        writer = LogWriter(
-            disk, directory, limits, spares, found.segments, found.end, last, found.hard_state
-        )
-        storage = cls(manifest, limits, found, writer, spares)
+        spares = SparePool(disk, reserve, directory, limits.segment_bytes, limits.step_bytes)
+        if found.spare_path is not None:
+            spares.reuse(found.spare_path)
+        writer = LogWriter(reserve.disk, directory, limits, spares, found)
+        storage = cls(manifest, limits, found, writer, spares, reserve)
         if keep:
             storage._accept()
         else:
@@ -179,6 +184,11 @@ class RaftStorage:
     def bytes_written(self) -> int:
         """How much ``write`` has written since the log was opened."""
         return self._writer.bytes_written
+
+    @property
+    def unallocated_bytes(self) -> int:
+        """See ``LogWriter.unallocated_bytes``."""
+        return self._writer.unallocated_bytes
 
     # --- loop: what the core reads -------------------------------------------------------------
     def initial_state(self) -> tuple[HardState, ConfState]:
@@ -242,7 +252,7 @@ class RaftStorage:
 
         Ordering: after ``manifest`` was stored. Raises DiskFailed.
         """
-        return Compaction(manifest, self._writer.drop_below(manifest.index))
+        return Compaction(manifest, *self._writer.drop_below(manifest.index))
 
     def install(self, manifest: Manifest) -> Installation:
         """Worker: begin an empty log behind ``manifest``; term and vote stay. Durable on return.
@@ -283,6 +293,8 @@ class RaftStorage:
         self._index.drop_prefix(manifest.index, manifest.term)
         self._recent.drop_prefix(manifest.index)
         self._manifest = manifest
+        if compaction.reusable is not None:  # only now is it certain that no entry is read from it
+            self._spares.reuse(compaction.reusable)
         return partial(_close, [self._readers.pop(sequence) for sequence in compaction.dropped])
 
     def publish_install(self, installation: Installation) -> Callable[[], None]:

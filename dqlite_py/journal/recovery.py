@@ -10,10 +10,12 @@ writes them again, because after a failed sync Linux considers the pages clean.
 
 from __future__ import annotations
 
+from contextlib import closing
 from itertools import pairwise
 from typing import Final
 
 from dqlite_py.errors import CorruptFile, DamagedTail
+from dqlite_py.journal.reserve import RESERVE_PREFIX
 from dqlite_py.journal.segment import (
     BATCH_MAGIC,
     DATA_START,
@@ -30,6 +32,7 @@ from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk, DiskFile
 
 _SEGMENT_SUFFIX: Final = ".seg"
+SPARE_PREFIX: Final = "spare-"
 SPARE_SUFFIX: Final = ".tmp"  # of a segment made ready ahead of its use
 _MAGIC_BYTES: Final = BATCH_MAGIC.to_bytes(4, "little")
 _BATCH_HEADER_BYTES: Final = 24
@@ -55,6 +58,7 @@ class Recovered:
     hard_state: HardState
     end: int
     torn_bytes: int
+    spare_path: str | None = None  # a spare of the previous process, with any content
 
 
 def segment_path(directory: str, sequence: int) -> str:
@@ -65,7 +69,8 @@ def segment_path(directory: str, sequence: int) -> str:
 def recover(disk: Disk, directory: str) -> Recovered | None:
     """Read the log in ``directory``; ``None`` if it holds no segment.
 
-    Removes unfinished files and erases a torn tail. Everything that was read is durable on return.
+    Erases a torn tail and removes unfinished files, except for the reserve and the largest spare:
+    on a full disk their space might not come back. Everything that was read is durable on return.
     Raises CorruptFile when something durable is damaged or missing (nothing is changed then),
     NewerFormat, OSError.
     """
@@ -77,13 +82,25 @@ def recover(disk: Disk, directory: str) -> Recovered | None:
     found = _scan(disk, directory, live) if live else None
     if start:
         disk.sync_dir(directory)  # the segment that voids the others must outlast their removal
-    for name in names:
-        if name.endswith(SPARE_SUFFIX):
-            disk.unlink(f"{directory}/{name}")
+    unfinished = [
+        f"{directory}/{name}"
+        for name in names
+        if name.endswith(SPARE_SUFFIX) and not name.startswith(RESERVE_PREFIX)
+    ]
+    if found is not None and unfinished:
+        found.spare_path = max(unfinished, key=lambda path: _size_bytes(disk, path))
+        unfinished.remove(found.spare_path)
+    for path in unfinished:
+        disk.unlink(path)
     for header in headers[:start]:
         disk.unlink(segment_path(directory, header.sequence))
     disk.sync_dir(directory)
     return found
+
+
+def _size_bytes(disk: Disk, path: str) -> int:
+    with closing(disk.open(path)) as file:
+        return file.size()
 
 
 def _is_segment(name: str) -> bool:

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from dqlite_py.errors import DiskFailed
+from dqlite_py.errors import disk_failure
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.seams import Disk, replace_file
 
@@ -80,7 +80,7 @@ class SumsFile:
         except FileNotFoundError:
             return None
         except OSError as error:
-            raise DiskFailed(path=path, detail=str(error)) from error
+            raise disk_failure(path, error) from error
 
     def _mend(self, whole: bytes, synced_end: int, *found: bytes) -> None:
         """Make ``whole`` the durable content of both files, so that either can replace the other.
@@ -121,7 +121,7 @@ class SumsFile:
                 else:
                     replace_file(self._disk, path, batch)
             except OSError as error:
-                raise DiskFailed(path=path, detail=str(error)) from error
+                raise disk_failure(path, error) from error
         self._end = end + len(batch)
 
     def _append(self, path: str, batch: bytes, end: int) -> None:

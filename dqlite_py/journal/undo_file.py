@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from dqlite_py.crc32 import crc32
-from dqlite_py.errors import DiskFailed
+from dqlite_py.errors import disk_failure
 from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.vfs.frames import FrameBatch, decode, encode
 
@@ -44,7 +44,7 @@ class UndoFile:
         """Make these pages durable as the database file has them, but those saved since ``base``.
 
         A page that ``in_file`` does not find is none that could be put back. Ordering: before a
-        checkpoint writes its first page. Raises DiskFailed.
+        checkpoint writes its first page. Raises DiskFailed; may be repeated after DiskFull.
         """
         if base != self._base:
             self._base, self._end = base, 0
@@ -52,6 +52,7 @@ class UndoFile:
         wanted = sorted(set(numbers) - self._saved)
         if not wanted:
             return
+        synced_end = self._end
         try:
             file = self._opened()
             try:
@@ -63,14 +64,19 @@ class UndoFile:
             finally:
                 file.close()
         except OSError as error:
-            raise DiskFailed(path=self.path, detail=str(error)) from error
+            self._end = synced_end  # a failed sync may have lost all behind it: write that again
+            raise disk_failure(self.path, error) from error
         self._saved.update(wanted)
 
     def _opened(self) -> DiskFile:
         file = self._disk.open(self.path, create=not self._disk.exists(self.path))
-        if not self._is_named:
-            self._disk.sync_dir(self.path.rpartition("/")[0])
-            self._is_named = True
+        try:
+            if not self._is_named:
+                self._disk.sync_dir(self.path.rpartition("/")[0])
+                self._is_named = True
+        except OSError:
+            file.close()
+            raise
         return file
 
     def _append(self, file: DiskFile, pages: tuple[tuple[int, bytes], ...]) -> None:
@@ -95,7 +101,7 @@ class UndoFile:
             finally:
                 file.close()
         except OSError as error:
-            raise DiskFailed(path=self.path, detail=str(error)) from error
+            raise disk_failure(self.path, error) from error
 
     def remove(self) -> None:
         """Another database file takes the place of the one that these pages are of."""
@@ -114,7 +120,7 @@ class UndoFile:
                 finally:
                     file.close()
             except OSError as error:
-                raise DiskFailed(path=self.path, detail=str(error)) from error
+                raise disk_failure(self.path, error) from error
 
 
 def _body_at(file: DiskFile, offset: int, base: int) -> bytes:

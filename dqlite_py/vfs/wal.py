@@ -37,6 +37,7 @@ MainFileOpener = Callable[[Any, list[int]], apsw.VFSFile]
 WAL_HEADER_BYTES = 32
 FRAME_HEADER_BYTES = 24
 NO_LIMIT = 1 << 62
+CHECKED_FRAMES: Final = 64
 LOST: Final = b""  # in place of a page that nobody here could make from the one before
 TEMPORARY_BYTES_MAX = 4 << 30  # of a file in which a statement sorts
 FREED_BYTES_MAX = 8 << 20  # of a temporary file, at once
@@ -107,6 +108,8 @@ class VirtualWal:
         self.frame_limit = NO_LIMIT
         self.memory_limit = NO_LIMIT  # frames from here on go into the overflow
         self.limit_hit = False
+        # Called with a frame that commits, and with every CHECKED_FRAMES-th; may raise FullError.
+        self.check_frame: Callable[[int], None] | None = None
         self.overflowing = 0  # how many frames are there
         self.recoveries = 0  # times SQLite rebuilt the wal-index from the frames: expected never
         self._recovery_headers: list[bytes] | None = None
@@ -272,6 +275,8 @@ class VirtualWal:
                 self._put_aside(frame, data)
         elif rest == 0 and length == FRAME_HEADER_BYTES:
             self.numbers[frame], self.commit_sizes[frame] = _TWO_WORDS.unpack_from(data)
+            if self.check_frame and (self.commit_sizes[frame] or not frame % CHECKED_FRAMES):
+                self.check_frame(frame)
         elif offset == 0 and length == WAL_HEADER_BYTES:
             self._header_written(data)
         else:

@@ -15,7 +15,7 @@ from dqlite_py.journal import AppendBatch, DataDir, Identity, Manifest, RaftStor
 from dqlite_py.journal import base_index as base
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import store_sealed
-from dqlite_py.journal.log_writer import SparePool
+from dqlite_py.journal.reserve import Reserve
 from dqlite_py.journal.segment import (
     DATA_START,
     Placement,
@@ -26,6 +26,7 @@ from dqlite_py.journal.segment import (
     encode_batch,
     seed_of,
 )
+from dqlite_py.journal.spares import SparePool
 from dqlite_py.raft import ConfState, Entry, EntryKind, HardState
 from tests.kit.disk import SimulatedDisk
 
@@ -157,7 +158,7 @@ def test_failing_disk_under_the_directory_is_named(
 def test_full_disk_while_a_segment_is_prepared_is_a_failed_disk() -> None:
     disk = SimulatedDisk(Random(1))
     disk.mkdir(LOG)
-    pool = SparePool(disk, LOG, 4096, 1024)
+    pool = SparePool(disk, Reserve(disk, LOG, 0), LOG, 4096, 1024)
     disk.fault = lambda operation, path: OSError(28, "full") if operation == "pwrite" else None
     with pytest.raises(DiskFailed, match="full"):
         pool.take(100, 2048)

@@ -240,7 +240,7 @@ def test_after_a_failed_sync_nothing_is_written_any_more(
 @pytest.mark.parametrize("operation", ["create", "pwrite", "rename", "sync_dir", "unlink"])
 def test_every_failing_operation_stops_the_log(disk: SimulatedDisk, operation: str) -> None:
     storage = RaftStorage.open(disk, LOG, START, SMALL)
-    disk.fault = lambda found, path: OSError(28, "full") if found == operation else None
+    disk.fault = lambda found, path: OSError(5, "broken") if found == operation else None
     with pytest.raises(DiskFailed):
         for index in range(1, 20):
             append(storage, entry(index, 1, bytes([7]) * 3000), state=HardState(1, 1, index - 1))
@@ -266,7 +266,7 @@ def test_a_failing_read_stops_the_reader(disk: SimulatedDisk, storage: RaftStora
         storage.entries(1, 2, NO_LIMIT)
 
 
-def test_a_prepared_segment_is_used_and_leftovers_are_removed(disk: SimulatedDisk) -> None:
+def test_a_prepared_segment_is_used_and_a_leftover_is_reused(disk: SimulatedDisk) -> None:
     storage = RaftStorage.open(disk, LOG, START, SMALL)
     steps = 1
     while storage.prepare():
@@ -278,8 +278,11 @@ def test_a_prepared_segment_is_used_and_leftovers_are_removed(disk: SimulatedDis
     assert sizes == [SMALL.first_segment_bytes, SMALL.segment_bytes]
     storage.prepare()
     disk.crash()
-    RaftStorage.open(disk, LOG, START, SMALL)
-    assert not [name for name in disk.listdir(LOG) if name.endswith(".tmp")]
+    disk.open(f"{LOG}/spare-now-9.tmp", create=True).close()
+    storage = RaftStorage.open(disk, LOG, START, SMALL)
+    while storage.prepare():
+        pass
+    assert [name for name in disk.listdir(LOG) if name.endswith(".tmp")] == ["spare-ahead-2.tmp"]
 
 
 def test_the_tail_is_bounded_by_entries_and_by_bytes(storage: RaftStorage) -> None:

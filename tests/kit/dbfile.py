@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 from typing import Any
 
@@ -33,19 +34,19 @@ class DiskBackedFile(apsw.VFSFile):
         try:
             self._content.pwrite(data, offset)
         except OSError as error:
-            raise apsw.IOError(str(error)) from error
+            raise _write_error(error) from error
 
     def xTruncate(self, newsize: int) -> None:  # noqa: N802
         try:
             self._content.truncate(newsize)
         except OSError as error:
-            raise apsw.IOError(str(error)) from error
+            raise _write_error(error) from error
 
     def xSync(self, flags: int) -> None:  # noqa: N802
         try:
             self._content.fdatasync()
         except OSError as error:
-            raise apsw.IOError(str(error)) from error
+            raise _write_error(error) from error
 
     def xFileSize(self) -> int:  # noqa: N802
         return self._content.size()
@@ -53,6 +54,11 @@ class DiskBackedFile(apsw.VFSFile):
     def xClose(self) -> None:  # noqa: N802
         self._content.close()
         super().xClose()
+
+
+def _write_error(error: OSError) -> apsw.Error:
+    is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+    return (apsw.FullError if is_full else apsw.IOError)(str(error))
 
 
 class SimulatedMainFiles:

@@ -51,7 +51,7 @@ SMALL_LIMITS = ReplicaLimits(
     deltas=True,
 )
 SMALL_STORAGE = StorageLimits(
-    segment_bytes=256 << 10, first_segment_bytes=64 << 10, step_bytes=64 << 10
+    segment_bytes=256 << 10, first_segment_bytes=64 << 10, step_bytes=64 << 10, reserve_bytes=0
 )
 
 

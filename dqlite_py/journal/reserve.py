@@ -1,0 +1,224 @@
+"""Disk space that a member holds for the time when its file system is full.
+
+The ballast is one preallocated file. A write that fails for lack of space shortens it by a small
+step and is repeated at once, so a program that takes all free space gets little of it. Slots are
+small preallocated files. When the ballast is gone, a slot is renamed and overwritten in place to
+become a state file, which needs no free space at all.
+
+All of these files are in the log's directory and end in ``.tmp``. They hold no data, and versions
+that do not know them delete them at the start.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from typing import Final, TypeVar
+
+from dqlite_py.errors import disk_failure
+from dqlite_py.seams import Disk, DiskFile
+
+T = TypeVar("T")
+
+RESERVE_PREFIX: Final = "reserve"  # of the names of all its files
+_NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
+_STEPS: Final = 128  # in which the ballast is released
+_SHARE: Final = 8  # the ballast takes no more than one eighth of a small disk
+_SLOTS: Final = 32
+_SLOT_BYTES_MAX: Final = 32 << 10  # enough for the manifest of 500 databases
+
+
+class Reserve:
+    """The ballast and the slots of one member. All methods block.
+
+    Any thread may use the reserve; only one at a time may call ``refill``.
+    """
+
+    def __init__(self, disk: Disk, directory: str, ballast_bytes: int) -> None:
+        """Touch no file before ``refill``. With ``ballast_bytes`` of 0 nothing is reserved."""
+        self._disk = disk
+        self._directory = directory
+        self._ballast = f"{directory}/{RESERVE_PREFIX}.tmp"
+        self._ballast_bytes = ballast_bytes
+        numbers = range(_SLOTS if ballast_bytes else 0)
+        self._slots = [f"{directory}/{RESERVE_PREFIX}-{number}.tmp" for number in numbers]
+        self.slot_bytes = min(ballast_bytes // _SLOTS, _SLOT_BYTES_MAX)
+        self.is_whole = not ballast_bytes
+        # For the log, checkpoints and state files. Temporary files must not use it.
+        self.disk: Disk = _ReservingDisk(disk, self) if ballast_bytes else disk
+
+    def refill(self) -> None:
+        """Allocate whatever is missing, as far as there is space. Raises DiskFull, DiskFailed."""
+        if self.is_whole:
+            return
+        self.is_whole = True  # first, so that a concurrent release is not forgotten
+        try:
+            self._refill_slots()
+            self._refill_ballast()
+        except OSError as error:
+            self.is_whole = False
+            raise disk_failure(self._ballast, error) from error
+
+    def _refill_slots(self) -> None:
+        # A slot gets its name last: another thread may turn it into a state file at any time.
+        new = f"{self._directory}/{RESERVE_PREFIX}-new.tmp"
+        for slot in self._slots:
+            if not self._disk.exists(slot):
+                self.disk.allocate(new, self.slot_bytes)
+                self._disk.rename(new, slot)
+
+    def _refill_ballast(self) -> None:
+        capacity_bytes = self._disk.capacity_bytes(self._directory)  # 0 if it is unknown
+        wanted_bytes = min(self._ballast_bytes, capacity_bytes // _SHARE or self._ballast_bytes)
+        try:
+            self._disk.allocate(self._ballast, wanted_bytes)
+        except OSError as error:
+            if error.errno in _NO_SPACE and (free_bytes := self._disk.free_bytes(self._directory)):
+                length = min(wanted_bytes, self.held_bytes() + free_bytes)
+                self._disk.allocate(self._ballast, length)
+            raise
+
+    def held_bytes(self) -> int:
+        """Return the size of the ballast. Raises OSError."""
+        if not self._ballast_bytes or not self._disk.exists(self._ballast):
+            return 0
+        with closing(self._disk.open(self._ballast)) as file:
+            return file.size()
+
+    def release(self) -> bool:
+        """Give one step of the ballast to the file system; return False if that is impossible."""
+        try:
+            held_bytes = self.held_bytes()
+            if held_bytes:
+                self.is_whole = False
+                with closing(self._disk.open(self._ballast)) as file:
+                    file.truncate(max(0, held_bytes - max(1, self._ballast_bytes // _STEPS)))
+        except OSError:
+            return False  # the caller reports the error that made it ask
+        return held_bytes > 0
+
+    def retrying(self, operation: Callable[[], T]) -> T:
+        """Run an idempotent ``operation``, and release ballast for as long as it lacks space."""
+        while True:
+            try:
+                return operation()
+            except OSError as error:
+                if error.errno not in _NO_SPACE or not self.release():
+                    raise
+
+    def move_slot_to(self, path: str) -> bool:
+        """Put a slot in the place of ``path``; return False if none is left. Raises OSError.
+
+        Both directories are synced, so that no crash leaves a state file that is also a slot.
+        """
+        for slot in self._slots:
+            if not self._disk.exists(slot):
+                continue
+            self._disk.sync_dir(self._directory)
+            try:
+                self._disk.rename(slot, path)
+            except FileNotFoundError:
+                continue  # another thread has taken it
+            self.is_whole = False
+            self._disk.sync_dir(path.rpartition("/")[0])
+            self._disk.sync_dir(self._directory)
+            return True
+        return False
+
+
+class _ReservingDisk:
+    """A ``Disk`` whose writes use the reserve when there is no free space.
+
+    A sync is never repeated here: after a failed one, only the caller can write the data again.
+    """
+
+    def __init__(self, disk: Disk, reserve: Reserve) -> None:
+        self._disk = disk
+        self._reserve = reserve
+
+    def open(self, path: str, *, create: bool = False) -> DiskFile:
+        try:
+            file = self._reserve.retrying(partial(self._disk.open, path, create=create))
+        except OSError as error:  # a slot also helps when the file system has no inode left
+            if error.errno not in _NO_SPACE or not (create and self._reserve.move_slot_to(path)):
+                raise
+            file = self._disk.open(path)
+            file.truncate(0)
+        return _ReservingFile(self._disk, self._reserve, file, path if create else "")
+
+    def rename(self, source: str, target: str) -> None:
+        self._reserve.retrying(partial(self._disk.rename, source, target))
+
+    def mkdir(self, path: str) -> None:
+        self._reserve.retrying(partial(self._disk.mkdir, path))
+
+    def allocate(self, path: str, length: int) -> None:
+        self._reserve.retrying(partial(self._disk.allocate, path, length))
+
+    def read(self, path: str) -> bytes:
+        return self._disk.read(path)
+
+    def unlink(self, path: str) -> None:
+        self._disk.unlink(path)
+
+    def rmtree(self, path: str) -> None:
+        self._disk.rmtree(path)
+
+    def listdir(self, path: str) -> list[str]:
+        return self._disk.listdir(path)
+
+    def exists(self, path: str) -> bool:
+        return self._disk.exists(path)
+
+    def sync_dir(self, path: str) -> None:
+        self._disk.sync_dir(path)
+
+    def free_bytes(self, path: str) -> int:
+        return self._disk.free_bytes(path)
+
+    def capacity_bytes(self, path: str) -> int:
+        return self._disk.capacity_bytes(path)
+
+    def lock(self, path: str) -> Callable[[], None]:
+        return self._disk.lock(path)
+
+
+class _ReservingFile:
+    """A ``DiskFile`` whose writes use the reserve when there is no free space."""
+
+    def __init__(self, disk: Disk, reserve: Reserve, file: DiskFile, new_path: str) -> None:
+        """``new_path`` names a file that was just created, so that a slot may replace it."""
+        self._disk = disk
+        self._reserve = reserve
+        self._file = file
+        self._new_path = new_path
+
+    def pwrite(self, data: bytes, offset: int) -> None:
+        new_path, self._new_path = self._new_path, ""
+        try:
+            self._reserve.retrying(lambda: self._file.pwrite(data, offset))
+        except OSError as error:
+            fits = new_path and not offset and len(data) <= self._reserve.slot_bytes
+            if error.errno not in _NO_SPACE or not (fits and self._reserve.move_slot_to(new_path)):
+                raise
+            self._file.close()
+            self._file = self._disk.open(new_path)
+            self._file.pwrite(data, 0)
+            self._file.truncate(len(data))
+
+    def pread(self, length: int, offset: int) -> bytes:
+        return self._file.pread(length, offset)
+
+    def fdatasync(self) -> None:
+        self._file.fdatasync()
+
+    def truncate(self, length: int) -> None:
+        self._file.truncate(length)
+
+    def size(self) -> int:
+        return self._file.size()
+
+    def close(self) -> None:
+        self._file.close()
