@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, Protocol, TypeVar
 
 import apsw
 
@@ -17,12 +18,26 @@ from dqlite_py.errors import (
     StatementFailed,
 )
 from dqlite_py.sqlite.connections import translate
-from dqlite_py.vfs.wal import NO_LIMIT, VirtualWal, WalIndex
+from dqlite_py.vfs.wal import CHECKED_FRAMES, NO_LIMIT, VirtualWal, WalIndex
 
 T = TypeVar("T")
 Job = Callable[[apsw.Connection], Any]
 
 _DEFERRED_KEYS = apsw.SQLITE_DBSTATUS_DEFERRED_FKS
+
+
+class Budget(Protocol):
+    """Decides, on the writer's thread, how much a transaction may write while it runs."""
+
+    def begin(self) -> None:
+        """A transaction begins, or runs again from its start."""
+
+    def spend(self, written_bytes: int, size_bytes: int) -> RequestRefused | None:
+        """Return the error that ends the transaction, or None if it may go on.
+
+        It has written ``written_bytes`` of pages, and the database has at least ``size_bytes``
+        with them. The last call comes before the commit takes effect, and is exact.
+        """
 
 
 class _TransactionEnded(Exception):
@@ -55,6 +70,8 @@ class BatchRunner:
         self._index = index
         self._path = path
         self._kept_frames = kept_frames
+        self.budget: Budget | None = None
+        self._refusal: RequestRefused | None = None  # of the budget, in this transaction
 
     def run(
         self,
@@ -74,7 +91,7 @@ class BatchRunner:
         keys must hold at the end of each job, because a failure at COMMIT has no single culprit.
         Raises BatchTooLarge, or Fatal, or whatever else a job raised, with everything undone;
         more than ``max_frames`` frames on top of the WAL's ``frames`` make a single job
-        RequestTooLarge and several jobs BatchTooLarge.
+        RequestTooLarge and several jobs BatchTooLarge. A refusal of the ``budget`` acts likewise.
 
         ``refuses_first`` says that jobs change rows alone, through this connection's statements,
         and raise before they change one. They run without savepoints; one that breaks the rule
@@ -110,7 +127,21 @@ class BatchRunner:
         wal = self._wal
         wal.frame_limit = frames + max_frames
         wal.memory_limit = frames + self._kept_frames
-        wal.limit_hit = False
+        wal.limit_hit, self._refusal = False, None
+        wal.check_frame = None
+        if self.budget is not None:
+            self.budget.begin()
+            wal.check_frame = partial(self._spend, self.budget, frames)
+
+    def _spend(self, budget: Budget, first: int, frame: int) -> None:
+        """End the transaction that began at frame ``first`` if its budget refuses ``frame``."""
+        wal = self._wal
+        recent = slice(max(first, frame + 1 - CHECKED_FRAMES), frame + 1)
+        pages = wal.commit_sizes[frame] or max(wal.numbers[recent])
+        refusal = budget.spend((frame + 1 - first) * wal.page_size, pages * wal.page_size)
+        if refusal is not None:
+            wal.limit_hit, self._refusal = True, refusal
+            raise apsw.FullError("transaction exceeds its budget")
 
     # --- a transaction over several calls ---------------------------------------------------------
     def begin(self, frames: int, max_frames: int) -> None:
@@ -124,7 +155,8 @@ class BatchRunner:
             return job(self._connection)
         except (apsw.Error, DqliteError) as error:
             if self._wal.limit_hit:
-                raise RequestTooLarge from error
+                self.undo()
+                raise self._refusal or RequestTooLarge() from error
             if isinstance(error, DqliteError):
                 raise
             raise translate(error, self._path) from error
@@ -137,7 +169,7 @@ class BatchRunner:
             done = True
         except apsw.Error as error:
             if self._wal.limit_hit:
-                raise RequestTooLarge from error
+                raise self._refusal or RequestTooLarge() from error
             raise self._as_fatal(error) from error
         finally:
             if done:
@@ -259,7 +291,7 @@ class BatchRunner:
         alive = [number for number in range(len(jobs)) if number not in refused]
         if len(alive) > 1:
             raise BatchTooLarge from error
-        refused[alive[0]] = RequestTooLarge()
+        refused[alive[0]] = self._refusal or RequestTooLarge()
 
     def _as_fatal(self, error: apsw.Error) -> DqliteError:
         """Name an error of BEGIN, SAVEPOINT, RELEASE or COMMIT; no request explains it."""

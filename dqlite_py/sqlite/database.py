@@ -18,18 +18,18 @@ from dqlite_py.errors import (
     TransactionEnded,
 )
 from dqlite_py.seams import Clock
-from dqlite_py.sqlite.batch import BatchRunner, Job
+from dqlite_py.sqlite.batch import BatchRunner, Budget, Job
 from dqlite_py.sqlite.checkpoint import CheckpointResult, copy_frames
 from dqlite_py.sqlite.connections import (
     open_bare,
     translate,
     translate_at_open,
 )
-from dqlite_py.sqlite.integrity import database_problems
+from dqlite_py.sqlite.integrity import database_problems, require_pages
 from dqlite_py.sqlite.open_connections import OpenConnections, Opening
 from dqlite_py.sqlite.positions import Hold, Holds, Position
 from dqlite_py.sqlite.readers import Stop
-from dqlite_py.sqlite.replacement import LOCK_BYTE, Replacement, write_pages
+from dqlite_py.sqlite.replacement import Replacement, write_pages
 from dqlite_py.vfs.frames import (
     Before,
     FrameBatch,
@@ -137,6 +137,7 @@ class Database:
         self._reader_count = 0
         self._held: Position | None = None  # where a transaction over several calls began
         self._holds = Holds()
+        self.budget: Budget | None = None  # of the transactions that begin from now on
         self._open_locker()
         self._position = self._committed = self._end()
 
@@ -234,7 +235,7 @@ class Database:
     def _open_connections(self) -> None:
         """Open all of them; if one can not be opened, none stays open."""
         try:
-            self._require_pages()
+            require_pages(self.path, self._file, self._wal, self._index)
             self._keys_hold = keys_hold(self._first_page())
             opening = Opening(
                 self.path,
@@ -257,22 +258,6 @@ class Database:
         """
         frame = self._wal.newest(self._index.max_frame).get(1)
         return self._file.xRead(self.page_size, 0) if frame is None else self._wal.image(frame)
-
-    def _require_pages(self) -> None:
-        """Raise CorruptFile if a page of the database is neither in the file nor in the WAL.
-
-        Only after replay does a crash in a checkpoint leave no such page. SQLite would read it as
-        zeros, or take a file without its last pages for a smaller database.
-        """
-        size_bytes, (frames, page_count) = self._file.xFileSize(), self._index.end()
-        page_count = page_count or page_count_of(self._file.xRead(HEADER_BYTES, 0))
-        missing = set(range(size_bytes // self.page_size + 1, page_count + 1))
-        missing.difference_update(self._wal.numbers[:frames], (LOCK_BYTE // self.page_size + 1,))
-        if missing:
-            raise CorruptFile(
-                path=self.path,
-                detail=f"{size_bytes} bytes long, without page {min(missing)} of {page_count}",
-            )
 
     def _close_connections(self) -> None:
         """Close all of them; raises ReadersBusy as ``OpenConnections.close`` does."""
@@ -340,6 +325,17 @@ class Database:
     def size_bytes(self) -> int:
         """The database's size in bytes, speculation included; callable from any thread."""
         return self._index.end()[1] * self.page_size or self._file.xFileSize()
+
+    @property
+    def checkpoint_bytes(self) -> int:
+        """The disk space that a checkpoint needs for growth and undo pages; from any thread."""
+        if self.backfilled:
+            return 0
+        try:
+            growth_bytes = max(0, self.size_bytes - self._file.xFileSize())
+        except apsw.Error as error:
+            raise translate(error, self.path) from error
+        return growth_bytes + len(self._deltas) * self.page_size
 
     # --- writing ----------------------------------------------------------------------------------
     def inject(self, batch: FrameBatch) -> Position:
@@ -421,6 +417,7 @@ class Database:
         self._thin_out()
         if self._wal.forgotten + self._index.max_frame != position.max_frame:
             raise InvariantBroken(detail="the WAL moved outside of a batch")
+        opened.runner.budget = self.budget
         return opened.runner, position
 
     def _thin_out(self) -> None:

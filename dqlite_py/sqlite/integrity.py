@@ -1,4 +1,7 @@
-"""SQLite's integrity check, for schemas that may need a collation or function that we lack."""
+"""Checks of a database: missing pages, and SQLite's integrity check.
+
+The latter also serves schemas that need a collation or function that we lack.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,26 @@ from typing import Any
 
 import apsw
 
+from dqlite_py.errors import CorruptFile
 from dqlite_py.sqlite.renewal import quoted
+from dqlite_py.sqlite.replacement import LOCK_BYTE
+from dqlite_py.vfs.genesis import HEADER_BYTES, page_count_of
+from dqlite_py.vfs.wal import VirtualWal, WalIndex
+
+
+def require_pages(path: str, file: apsw.VFSFile, wal: VirtualWal, index: WalIndex) -> None:
+    """Raise CorruptFile if a page of the database is neither in the file nor in the WAL.
+
+    Only after replay does a crash in a checkpoint leave no such page. SQLite would read it as
+    zeros, or take a file without its last pages for a smaller database.
+    """
+    size_bytes, (frames, page_count) = file.xFileSize(), index.end()
+    page_count = page_count or page_count_of(file.xRead(HEADER_BYTES, 0))
+    missing = set(range(size_bytes // wal.page_size + 1, page_count + 1))
+    missing.difference_update(wal.numbers[:frames], (LOCK_BYTE // wal.page_size + 1,))
+    if missing:
+        detail = f"{size_bytes} bytes long, without page {min(missing)} of {page_count}"
+        raise CorruptFile(path=path, detail=detail)
 
 
 def table_problems(connection: Any, table: str) -> list[str] | None:
