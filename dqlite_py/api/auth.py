@@ -21,8 +21,8 @@ Work = Callable[[Any, Caller | None], Awaitable[Any]]
 def routes(service: AuthService, headers: HeaderFiller) -> list[Route]:
     """Return the routes of the Auth service; errors are those of ``service``."""
 
-    async def authenticate(request: Any, _caller: Any) -> rpc.AuthenticateResponse:
-        return await service.authenticate(request)
+    async def authenticate(request: rpc.AuthenticateRequest, call: Call) -> Any:
+        return headers.fill(await service.authenticate(request, call.client))
 
     async def status(request: rpc.AuthStatusRequest, call: Call) -> rpc.AuthStatusResponse:
         # Anybody may ask, but whoever shows a token has to show a good one (etcd behaviour).
@@ -30,7 +30,6 @@ def routes(service: AuthService, headers: HeaderFiller) -> list[Route]:
         return headers.fill(await service.status(request))
 
     special: dict[str, Work] = {
-        "Authenticate": authenticate,
         "UserAdd": service.user_add,
         "UserChangePassword": service.user_change_password,
         "UserGet": service.user_get,
@@ -40,15 +39,15 @@ def routes(service: AuthService, headers: HeaderFiller) -> list[Route]:
     }
     return [
         route(AUTH + "AuthStatus", status, Access.ANYBODY),
+        route(AUTH + "Authenticate", authenticate, Access.ANYBODY),
         *(
             route(
                 AUTH + method,
                 _answered(service, special.get(method, service.change), headers),
-                # etcd behaviour: otherwise nobody could log in.
-                Access.ANYBODY if method == "Authenticate" else Access.JUDGED,
+                Access.JUDGED,
             )
             for method in _METHODS
-            if method != "AuthStatus"
+            if method not in {"AuthStatus", "Authenticate"}
         ),
     ]
 

@@ -5,7 +5,7 @@ text, ``hasleader: true`` asks for a member that knows a leader, a learner serve
 
 Then, while authentication is on, who calls: each route names who may. What a caller may do with
 which keys is judged where the request is executed or read: the leader's writer, the reader, the
-watch stream.
+watch stream. Denials and administrative calls go to the audit log: see ``audit``.
 """
 
 from __future__ import annotations
@@ -16,12 +16,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from dqlite_py.api.audit import TRAIL, Trail, audited, needs_trail
 from dqlite_py.api.routes import Access, AtOnce, Call, Kind, Route, Send
 from dqlite_py.auth.book import AuthBook
-from dqlite_py.auth.refusals import AuthOldRevision, UserEmpty
+from dqlite_py.auth.grants import Requirement, until_revoked
+from dqlite_py.auth.refusals import AuthOldRevision, AuthRefusal, UserEmpty
 from dqlite_py.auth.service import TOKEN_KEYS, AuthService
-from dqlite_py.auth.state import ANONYMOUS, Caller
+from dqlite_py.auth.state import ANONYMOUS, AuthState, Caller
 from dqlite_py.errors import InvalidClientApiVersion, NoLeader, NotSupportedForLearner
+from dqlite_py.pb.rpc_pb2 import RangeRequest
 from dqlite_py.replica.contract import ReplicaPort
 
 T = TypeVar("T")
@@ -70,7 +73,8 @@ class Gate:
         """
         if self._auth.book.is_off:
             return await work(None)
-        return await self._attempt(call, Access.JUDGED, lambda admitted: work(admitted.caller))
+        trail = TRAIL.get() or self._trail("", call)
+        return await self._attempt(call, Access.JUDGED, lambda known: work(known.caller), trail)
 
     def guard(self, routes: Iterable[Route]) -> list[Route]:
         """Return the routes with their handlers behind the gate; they find the caller in the call.
@@ -82,11 +86,20 @@ class Gate:
         return [
             replace(
                 route,
-                handler=self._unary(route) if route.kind is Kind.UNARY else self._stream(route),
+                handler=self._guarded(route),
                 at_once=route.at_once and self._at_once(route.at_once),
             )
             for route in routes
         ]
+
+    def _guarded(self, route: Route) -> Callable[..., Awaitable[Any]]:
+        admitted = self._unary(route) if route.kind is Kind.UNARY else self._stream(route)
+        if not needs_trail(route):
+            return admitted
+        return audited(route, admitted, self._auth.audit, self._auth.book)
+
+    def _trail(self, path: str, call: Call) -> Trail:
+        return Trail(self._auth.audit, self._auth.book, path, call.client)
 
     def _at_once(self, answer: AtOnce) -> AtOnce:
         """Return what answers calls of which nothing has to be asked here."""
@@ -107,6 +120,7 @@ class Gate:
         handler, access, learner_serves = route.handler, route.access, route.learner_serves
         replica, book, versions = self._replica, self._auth.book, self.unary_versions
         anybody, unjudged = access is Access.ANYBODY, access is Access.ROOT_UNJUDGED
+        has_trail = needs_trail(route)
 
         def admitted(request: Any, call: Call) -> Awaitable[Any]:
             metadata = call.metadata
@@ -126,7 +140,9 @@ class Gate:
             if anybody or (book.is_off and not doubtful):
                 return handler(request, call)
             needed = access if isinstance(access, Access) else access(request)
-            return self._attempt(call, needed, lambda known: handler(request, known))
+            trail = (has_trail and TRAIL.get()) or self._trail(route.path, call)
+            trail.request = request
+            return self._attempt(call, needed, lambda known: handler(request, known), trail)
 
         return admitted
 
@@ -147,8 +163,12 @@ class Gate:
                 await judged(requests, send, call)
 
         async def judged(requests: AsyncIterator[Any] | Any, send: Send, call: Call) -> None:
-            known = call if access is Access.ANYBODY else await self._admit(call, access)
-            await handler(requests, send, known)
+            if access is Access.ANYBODY:
+                await handler(requests, send, call)
+                return
+            known = await self._admit(call, access, TRAIL.get() or self._trail(route.path, call))
+            async with until_revoked(self.book, known.caller, _requirement(access, requests)):
+                await handler(requests, send, known)
 
         return admitted
 
@@ -165,7 +185,9 @@ class Gate:
     def _has_leader(self) -> bool:
         return self._replica is None or self._replica.leader_id != 0
 
-    async def _attempt(self, call: Call, access: Access, work: Callable[[Call], Awaitable[T]]) -> T:
+    async def _attempt(
+        self, call: Call, access: Access, work: Callable[[Call], Awaitable[T]], trail: Trail
+    ) -> T:
         """Run ``work`` for who calls, again if users had changed without this member knowing.
 
         Nothing has been done when it raises AuthOldRevision or UserEmpty, so that a client never
@@ -173,18 +195,22 @@ class Gate:
         revision in it, or no token at all, gains nothing by another attempt.
         """
         last: Caller | None = ANONYMOUS
-        for _ in range(MOST_ATTEMPTS):
-            admitted = await self._admit(call, access)
-            try:
-                return await work(admitted)
-            except (AuthOldRevision, UserEmpty):
-                if admitted.caller in (last, ANONYMOUS):
-                    raise
-                last = admitted.caller
-            await self._auth.newest()
+        try:
+            for _ in range(MOST_ATTEMPTS):
+                admitted = await self._admit(call, access, trail)
+                try:
+                    return await work(admitted)
+                except (AuthOldRevision, UserEmpty):
+                    if admitted.caller in (last, ANONYMOUS):
+                        raise
+                    last = admitted.caller
+                await self._auth.newest()
+        except AuthRefusal as refusal:
+            trail.note_error(refusal)
+            raise
         raise AuthOldRevision
 
-    async def _admit(self, call: Call, access: Access) -> Call:
+    async def _admit(self, call: Call, access: Access, trail: Trail) -> Call:
         """Return the call with its caller; raise if the caller may not make it."""
         auth = self._auth
         known = await (
@@ -193,6 +219,7 @@ class Gate:
         if not known.enabled:
             return call
         caller = await auth.caller(call.metadata, call.certificate_name) or ANONYMOUS
+        trail.user = caller.name
         if caller is ANONYMOUS and access not in _HERE and not (await auth.newest()).enabled:
             return call  # switched off, and this member had not heard of it
         if access in _ROOT:
@@ -253,6 +280,15 @@ class _Leadership:
                     self._streams[task] = True
                     task.cancel()
         self._arm()
+
+
+def _requirement(access: Access, request: object) -> Requirement:
+    """Return the permission that a stream needs for as long as it runs."""
+    if access in _ROOT:
+        return AuthState.require_root
+    if isinstance(request, RangeRequest):
+        return lambda state, caller: state.require_read(caller, request.key, request.range_end)
+    return AuthState.require_user
 
 
 def _bears_token(call: Call) -> bool:

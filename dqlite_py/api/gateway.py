@@ -17,6 +17,7 @@ from dqlite_py.api.json_messages import ObjectSplitter, from_json, to_json, utf8
 from dqlite_py.api.routes import Call, Kind, Route, each
 from dqlite_py.api.status import Code
 from dqlite_py.api.web import JSON, Headers
+from dqlite_py.api.web_callers import WebCallers
 from dqlite_py.errors import MalformedJson
 from dqlite_py.http.budget import Budget
 from dqlite_py.http.grpc import timeout
@@ -109,6 +110,18 @@ METHODS: Mapping[str, str] = {
     for path, method in methods.items()
 }
 
+# The methods that any web page may call while --cors is "*". Logging in is not among them, so that
+# a page cannot guess passwords.
+READ_METHODS = frozenset(
+    METHODS[PREFIX + path]
+    for path in (
+        *("kv/range", "watch", "lease/timetolive", "lease/leases", "cluster/member/list"),
+        *("maintenance/status", "maintenance/hash", "maintenance/hashkv", "auth/status"),
+        *("auth/user/get", "auth/user/list", "auth/role/get", "auth/role/list"),
+        *("election/leader", "election/observe"),
+    )
+)
+
 # Base64 makes bytes longer by a third; the rest is for names and space.
 BODY_FACTOR = 2
 # Python takes a second for what protobuf reads in milliseconds; others must not wait for that.
@@ -149,12 +162,14 @@ class Gateway:
         self,
         routes: Mapping[str, Route],
         calls: Calls,
+        callers: WebCallers,
         *,
         most_message_bytes: int,
     ) -> None:
         self._routes = routes
         self._most_message_bytes = most_message_bytes
         self._calls = calls
+        self._callers = callers
         self._aside = _Aside()
 
     def serves(self, path: str) -> bool:
@@ -183,6 +198,7 @@ class Gateway:
                 text = f"unknown method {name} for service {service}"
                 raise Refused(Code.UNIMPLEMENTED, text)
             answer.streams = route.kind is not Kind.UNARY
+            self._callers.check_gateway_origin(request, only_reads=method in READ_METHODS)
             call = _call_of(request)
             if route.kind is Kind.BIDI:
                 await self._converse(route, call, request, answer)

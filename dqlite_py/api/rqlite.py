@@ -13,12 +13,14 @@ import io
 import zlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.api import rqlite_cluster, rqlite_options, rqlite_scripts, rqlite_steps
+from dqlite_py.api.audit import LOAD, Trail
 from dqlite_py.api.calls import Calls
 from dqlite_py.api.gateway import ASIDE_BYTES
-from dqlite_py.api.routes import Kind, Route
+from dqlite_py.api.routes import Call, Kind, Route
 from dqlite_py.api.rqlite_answer import Answer, Results
 from dqlite_py.api.rqlite_backup import send_backup
 from dqlite_py.api.rqlite_json import statements, writer
@@ -29,6 +31,7 @@ from dqlite_py.api.rqlite_scripts import RunSingles, Script
 from dqlite_py.api.rqlite_statements import SQL, Run, Statements, write_one
 from dqlite_py.api.status import Code, status_of
 from dqlite_py.api.web_callers import WebCallers
+from dqlite_py.auth.grants import until_revoked
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.errors import DqliteError
 from dqlite_py.http.grpc.service import Refused
@@ -36,6 +39,8 @@ from dqlite_py.http.web import BodyTooLarge, WebHandler, WebRequest, WebResponse
 from dqlite_py.loop.aside import Aside
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sql.access import require_read
+from dqlite_py.system.audit import Outcome
 
 KEYS_OFF: Final = "foreign_keys=off"  # for a dump, unless its URL says otherwise
 # rqlite's other endpoints, and what to use instead.
@@ -140,7 +145,7 @@ class SqlOverHttp:
             call = await self._callers.call(request, call.remaining_s)
             return await self._calls.run(self._routes[path], call, *arguments)
 
-        await page.handle(_Asked(request, options, run, answer, self._aside))
+        await page.handle(_Asked(request, options, run, answer, self._aside, call))
 
     def _page(self, path: str) -> _Page:
         if path in self._pages:
@@ -218,23 +223,41 @@ class SqlOverHttp:
             return
         options = Options.of(f"{asked.request.query}&{KEYS_OFF}")
         results = Results(asked.answer, options)
+        try:
+            await self._audited_load(asked, options, results)
+        except Refused as refused:
+            await results.refuse(refused, 1)
+        else:
+            await results.end()
+
+    async def _audited_load(self, asked: _Asked, options: Options, results: Results) -> None:
+        users, caller = self._callers.users, await self._callers.caller(asked.call)
+        trail = Trail(users.audit, users.book, asked.request.path, asked.call.client)
+        trail.user = "" if caller is None else caller.name
+        record = partial(trail.record_end, LOAD, {"database": options.database})
+        try:
+            await self._run_load(asked, options, results)
+        except BaseException as error:
+            record(None, error)
+            raise
+        record(Outcome.FAILED if results.has_error else Outcome.OK, None)
+
+    async def _run_load(self, asked: _Asked, options: Options, results: Results) -> None:
         async with self._scratch.for_request() as scratch:
             load = Load(asked.run, options, results, scratch)
-            try:
-                upload = await load.receive(asked.request)
-                if await load.is_file(upload):
-                    await load.restore(upload)
-                elif asked.request.path == "/boot":
-                    raise Refused(Code.INVALID_ARGUMENT, NOT_A_FILE)
-                else:
-                    await load.run_dump(upload, self._most_message_bytes)
-            except Refused as refused:
-                await results.refuse(refused, 1)
+            upload = await load.receive(asked.request)
+            if await load.is_file(upload):
+                await load.restore(upload)
+            elif asked.request.path == "/boot":
+                raise Refused(Code.INVALID_ARGUMENT, NOT_A_FILE)
             else:
-                await results.end()
+                await load.run_dump(upload, self._most_message_bytes)
 
     async def _backup(self, asked: _Asked) -> None:
-        async with self._scratch.for_request() as scratch:
+        """Serve /db/backup. A dump outlasts the Backup call, so it needs its own grant."""
+        book, caller = self._callers.users.book, await self._callers.caller(asked.call)
+        require = partial(require_read, database=asked.options.database)
+        async with self._scratch.for_request() as scratch, until_revoked(book, caller, require):
             await send_backup(asked.run, asked.options, asked.answer, scratch)
 
 
@@ -263,6 +286,7 @@ class _Asked(NamedTuple):
     run: Run
     answer: Answer
     aside: Aside
+    call: Call
 
     def statements(self, results: Results) -> Statements:
         """Return the runner of single statements."""

@@ -126,6 +126,7 @@ class Results:
     def __init__(self, answer: Answer, options: Options) -> None:
         self.writing = 0  # so many statements are under way that may write
         self.wrote = False
+        self.has_error = False  # SQLite has refused a statement
         self._answer = answer
         self._options = options
         self._lists_blobs = options.has("blob_array")
@@ -149,6 +150,7 @@ class Results:
 
     async def fail(self, error: pb.StatementError, fields: Mapping[str, Any] | None = None) -> None:
         """Add what SQLite says of a statement that it has refused."""
+        self.has_error = True
         described = told(error)
         if self._options.errors:
             del described["error_v2" if self._options.errors == "v1" else "error"]

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from dqlite_py.api.audit import audited, event_of
 from dqlite_py.api.feed import FeedCall
 from dqlite_py.api.routes import (
     STALLED_S,
@@ -19,24 +22,46 @@ from dqlite_py.api.routes import (
     route,
     table,
 )
-from dqlite_py.auth.state import Caller
-from dqlite_py.errors import NotRead
+from dqlite_py.auth.grants import until_revoked
+from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
+from dqlite_py.auth.state import AuthState, Caller
+from dqlite_py.errors import NotRead, OutcomeUnknown
+from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sql.access import may_read, require_query, require_read, require_write
+from dqlite_py.sql.keyspace import KEYSPACE
+from dqlite_py.sql.redaction import redact
 from dqlite_py.sql.service import SqlService
+from dqlite_py.system.audit import AuditLog
 
 PIECE_BYTES: Final = 64 << 10
 _SQL: Final = "/dqlite.v1.SQL/"
+_REVOKED_IN_COMMIT: Final = (
+    "dqlite: the permission was revoked during the commit, so the restore may or may not have "
+    "taken effect: check the database"
+)
 
 
 class _SqlCalls:
-    """Handlers; the service knows nothing of calls."""
+    """Handlers. They end streams whose permission is revoked, and redact write-only responses."""
 
     def __init__(self, service: SqlService, as_caller: AsCaller) -> None:
         self._service = service
         self._as_caller = as_caller
 
     async def execute(self, request: pb.ExecuteRequest, call: Call) -> pb.ExecuteResponse:
-        return await self._service.execute(request, call.caller)
+        response = await self._service.execute(request, call.caller)
+        if call.caller is not None and self._is_write_only(call.caller, request.database):
+            failed = [response.error] if response.HasField("error") else []
+            redact([*failed, *response.refused], request.statements)
+            for result in response.results:  # saved under an idempotency key, for a reader
+                del result.rows[:], result.columns[:]
+        return response
+
+    def _is_write_only(self, caller: Caller, database: str) -> bool:
+        state = self._service.book.state
+        current = Caller(caller.name, state.revision)
+        return database != KEYSPACE and not may_read(state, current, database)
 
     async def interrupt(self, request: pb.InterruptRequest, call: Call) -> pb.InterruptResponse:
         await self._service.interrupt(request.database, request.idempotency_key, call.caller)
@@ -44,15 +69,28 @@ class _SqlCalls:
 
     async def query(self, request: pb.QueryRequest, send: Send, call: Call) -> None:
         """Send the pieces as fast as the client reads them. Raises NotRead after a minute."""
-        found = await self._as_caller(call, partial(self._service.query, request))
-        try:
-            async for piece in found.pieces():
-                async with asyncio.timeout(STALLED_S):
-                    await send(piece)
-        except TimeoutError:
-            raise NotRead from None
-        finally:
-            found.close()
+        await self._as_caller(call, partial(self._query, request, send))
+
+    async def _query(self, request: pb.QueryRequest, send: Send, caller: Caller | None) -> None:
+        book = self._service.book
+        first = book.state
+
+        def require(state: AuthState, current: Caller | None) -> None:
+            if request.database == KEYSPACE:
+                state.require_reads_of(first, current)
+            else:
+                require_query(state, current, request)
+
+        async with until_revoked(book, caller, require):
+            found = await self._service.query(request, caller)
+            try:
+                async for piece in found.pieces():
+                    async with asyncio.timeout(STALLED_S):
+                        await send(piece)
+            except TimeoutError:
+                raise NotRead from None
+            finally:
+                found.close()
 
     def read(self, request: pb.QueryRequest, call: Call) -> Awaitable[pb.QueryResponse]:
         return self._service.read(request, call.caller)
@@ -61,11 +99,19 @@ class _SqlCalls:
         self, requests: AsyncIterator[pb.TransactRequest], send: Send, call: Call
     ) -> None:
         """Answer each request in order, until the transaction is over or the client has gone."""
-        conversation = self._service.conversation()
+        conversation, database = self._service.conversation(), ""
+
+        async def step(request: pb.TransactRequest, caller: Caller | None) -> pb.TransactResponse:
+            ask = conversation.go_on if conversation.open else conversation.begin
+            response = await ask(request, caller)
+            if response.HasField("error") and caller and self._is_write_only(caller, database):
+                redact([response.error], request.batch.statements or [request.execute])
+            return response
+
         try:
             async for request in requests:
-                ask = conversation.go_on if conversation.open else conversation.begin
-                response = await self._as_caller(call, partial(ask, request))
+                database = database or request.begin.database
+                response = await self._as_caller(call, partial(step, request))
                 response.sequence = request.sequence
                 await send(response)
                 if not conversation.open:
@@ -75,8 +121,16 @@ class _SqlCalls:
 
     async def backup(self, request: pb.BackupRequest, send: Send, call: Call) -> None:
         """Send the file in pieces, its SHA-256 with the last. Raises NotRead after a minute."""
-        backup = partial(self._service.backup, request.database, local=request.local)
-        copy = await self._as_caller(call, backup)
+        book, require = self._service.book, partial(require_read, database=request.database)
+
+        async def download(caller: Caller | None) -> None:
+            async with until_revoked(book, caller, require):
+                await self._backup(request, send, caller)
+
+        await self._as_caller(call, download)
+
+    async def _backup(self, request: pb.BackupRequest, send: Send, caller: Caller | None) -> None:
+        copy = await self._service.backup(request.database, caller, local=request.local)
         try:
             left_bytes = copy.size_bytes
             async for chunk in copy.chunks():
@@ -95,12 +149,34 @@ class _SqlCalls:
         self, requests: AsyncIterator[pb.RestoreRequest], send: Send, call: Call
     ) -> None:
         """Respond to each request in order, until the restore has ended or the client has gone."""
-        upload = self._service.restores.upload()
+        upload, book = self._service.restores.upload(), self._service.book
+        is_committing = False
+
+        async def step(request: pb.RestoreRequest, caller: Caller | None) -> pb.RestoreResponse:
+            nonlocal is_committing
+            is_first = not upload.open
+            is_committing = request.HasField("commit")
+            try:
+                response = await upload.step(request, caller)
+            except AuthRefusal:
+                is_committing = False
+                raise
+            if is_first and upload.open:
+                require = partial(require_write, database=request.begin.database)
+                await revocation.enter_async_context(until_revoked(book, caller, require))
+            return response
+
         try:
-            async for request in requests:
-                await send(await self._as_caller(call, partial(upload.step, request)))
-                if not upload.open:
-                    return
+            async with AsyncExitStack() as revocation:
+                async for request in requests:
+                    response = await self._as_caller(call, partial(step, request))
+                    await send(response)
+                    if not upload.open:
+                        return
+        except PermissionDenied:
+            if is_committing:
+                raise Refused(Code.ABORTED, _REVOKED_IN_COMMIT) from OutcomeUnknown()
+            raise
         finally:
             await upload.abort()
 
@@ -121,13 +197,18 @@ class _SqlCalls:
         return await self._service.listed(call.caller)
 
 
-def owned(service: SqlService) -> dict[str, Route]:
+def owned(service: SqlService, audit: AuditLog) -> dict[str, Route]:
     """Return the routes for the program that this member runs in: calls say who makes them."""
 
     async def as_said(call: Call, work: Callable[[Caller | None], Awaitable[Any]], /) -> Any:
         return await work(call.caller)
 
-    return table(routes(service, as_said))
+    return table(
+        replace(one, handler=audited(one, one.handler, audit, service.book))
+        if event_of(one)
+        else one
+        for one in routes(service, as_said)
+    )
 
 
 def routes(service: SqlService, as_caller: AsCaller) -> list[Route]:

@@ -15,13 +15,16 @@ from collections.abc import Collection
 from contextlib import suppress
 from ipaddress import ip_address
 from urllib.parse import urlsplit
+from weakref import WeakValueDictionary
 
 from dqlite_py.api.routes import Call
 from dqlite_py.auth.refusals import AuthNotEnabled, InvalidAuthToken
 from dqlite_py.auth.service import AuthService
+from dqlite_py.auth.state import Caller
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.http.web import WebRequest
 from dqlite_py.pb import rpc_pb2 as rpc
+from dqlite_py.system.audit import Outcome
 
 BASIC = "basic "
 MOST_LOGINS = 1000  # that are remembered
@@ -53,11 +56,15 @@ class WebCallers:
 
         ``hosts`` are the names of this server, in small letters.
         """
-        self._users = users
+        self.users = users
         self._origins = frozenset(origins) - {"*"}
+        self._any_origin_reads = "*" in origins
         self._hosts = frozenset(hosts) | {"localhost"}
         self._key = secrets.token_bytes(32)
         self._logins: dict[bytes, _Login] = {}  # the latest last
+        # Unverified credentials stay apart, so that wrong ones cannot evict a login. An entry lasts
+        # as long as a request waits for it.
+        self._pending: WeakValueDictionary[bytes, _Login] = WeakValueDictionary()
 
     def refuse_foreign(self, request: WebRequest) -> None:
         """Raise Refused if a page of another site asks, or may be behind what a browser asks."""
@@ -75,7 +82,22 @@ class WebCallers:
         elif "accept-language" in headers and self._may_be_led_here(request):
             why = UNKNOWN_NAME
         if why:
+            reason = "ForeignOrigin" if why == FOREIGN else "UnknownHost"
+            self.users.audit.record(
+                "request", Outcome.DENIED, client=request.client, reason=reason, origin=origin
+            )
             raise Refused(Code.PERMISSION_DENIED, why)
+
+    def check_gateway_origin(self, request: WebRequest, *, only_reads: bool) -> None:
+        """Apply ``refuse_foreign`` to a request for etcd's JSON gateway, with two exceptions.
+
+        As in etcd, any page may read while --cors is "*", and may send any request over TLS. The
+        latter does not hold with a client certificate, which a browser presents for every page.
+        """
+        if request.secure and request.certificate_name is None:
+            return
+        if not (only_reads and self._any_origin_reads):
+            self.refuse_foreign(request)
 
     def _may_be_led_here(self, request: WebRequest) -> bool:
         """Tell whether a browser may take our answer for one of somebody else's site.
@@ -121,10 +143,18 @@ class WebCallers:
         if said[: len(BASIC)].lower() != BASIC:
             if said:
                 metadata["authorization"] = said
-        elif not self._users.book.is_off:
+        elif not self.users.book.is_off:
             with suppress(AuthNotEnabled):  # any more
-                metadata["authorization"] = await self._token(said[len(BASIC) :].strip())
+                metadata["authorization"] = await self._token(
+                    said[len(BASIC) :].strip(), request.client
+                )
         return Call(metadata, remaining_s, request.certificate_name, request.client)
+
+    async def caller(self, call: Call) -> Caller | None:
+        """Return the user of a call, or None; the gate refuses an invalid token later."""
+        with suppress(InvalidAuthToken):
+            return await self.users.caller(call.metadata, call.certificate_name)
+        return None
 
     def forget(self, request: WebRequest) -> bool:
         """Log who asks in anew the next time; False if the request has no password to do so."""
@@ -135,31 +165,30 @@ class WebCallers:
     def _digest(self, credentials: str) -> bytes:
         return hmac.digest(self._key, credentials.encode(), hashlib.sha256)
 
-    async def _token(self, credentials: str) -> str:
+    async def _token(self, credentials: str, client: str) -> str:
         digest = self._digest(credentials)
-        login = self._logins.pop(digest, None) or _Login()
-        self._logins[digest] = login
-        if len(self._logins) > MOST_LOGINS:
-            del self._logins[next(iter(self._logins))]
+        login = self._logins.get(digest) or self._pending.setdefault(digest, _Login())
         async with login.turn:
             if not login.token or not await self._is_good(login.token):
                 login.token = ""
-                try:
-                    name, password = _named(credentials)
-                    asked = rpc.AuthenticateRequest(name=name, password=password)
-                    login.token = (await self._users.authenticate(asked)).token
-                finally:
-                    if not login.token:  # wrong ones shall not crowd out the good
-                        self._logins.pop(digest, None)
+                self._logins.pop(digest, None)
+                name, password = _named(credentials)
+                asked = rpc.AuthenticateRequest(name=name, password=password)
+                login.token = (await self.users.authenticate(asked, client)).token
+        self._pending.pop(digest, None)
+        self._logins.pop(digest, None)
+        self._logins[digest] = login
+        if len(self._logins) > MOST_LOGINS:
+            del self._logins[next(iter(self._logins))]
         return login.token
 
     async def _is_good(self, token: str) -> bool:
         try:
-            caller = await self._users.caller({"authorization": token}, None)
+            caller = await self.users.caller({"authorization": token}, None)
         except InvalidAuthToken:
             return False
         # A signed token is of its time: after a change of users there has to be another.
-        return caller is not None and caller.revision >= (await self._users.book.known()).revision
+        return caller is not None and caller.revision >= (await self.users.book.known()).revision
 
 
 def _is_address(host: str) -> bool:

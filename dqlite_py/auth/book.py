@@ -38,6 +38,8 @@ class AuthBook:
         self._fresh.set()
         self._changed_here = asyncio.Event()
         self._listeners: list[Callable[[], None]] = []
+        # An ordered set. Each is called with every new committed state: see ``grants.Grant``.
+        self.observers: dict[Callable[[AuthState], None], None] = {}
 
     # --- writer --------------------------------------------------------------------------------
     def open(self, session: Session) -> None:
@@ -130,6 +132,8 @@ class AuthBook:
         self._stale, self.is_off = False, not state.enabled
         self._news.clear()
         self._fresh.set()
+        for observe in list(self.observers):
+            observe(state)
 
     def _tell(self) -> None:
         for tell in self._listeners:

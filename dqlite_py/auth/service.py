@@ -3,37 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from collections.abc import Mapping
+from typing import Any
 
 from dqlite_py import errors
 from dqlite_py.auth import tables
 from dqlite_py.auth.book import AuthBook
+from dqlite_py.auth.passwords import Passwords
 from dqlite_py.auth.refusals import (
     AuthNotEnabled,
     AuthOldRevision,
     AuthRefusal,
     InvalidAuthToken,
     NoPasswordUser,
-    PasswordTooLong,
     RoleNotFound,
     UserNotFound,
     WrongPassword,
 )
 from dqlite_py.auth.state import READWRITE, ROOT, AuthState, Caller
 from dqlite_py.auth.tokens import AuthCommands, TokenKind
-from dqlite_py.loop.aside import Aside
 from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort
+from dqlite_py.system.audit import UNKNOWN_USER, AuditLog, Outcome
 
-T = TypeVar("T")
-
-MIN_COST, DEFAULT_COST, MAX_COST = 4, 10, 31
-MOST_BYTES = 72  # bcrypt does not look at what follows
-AT_ONCE = 2
-MOST_WAITING = 128  # a few seconds of work at the default cost
 MOST_ATTEMPTS = 10  # to log in while users and roles keep changing
 RELOAD_PAUSE_S = 0.05
 TOKEN_KEYS = ("token", "authorization")  # metadata, in the order in which they are looked at
@@ -61,17 +54,19 @@ class AuthService:
     ) -> None:
         """``trusts_certificates``: the common name of a client's certificate may be its user."""
         self.book = book
+        self.audit = AuditLog()
         self._replica = replica
         self._commands = commands
         self._tokens = tokens
-        self._passwords = passwords
+        self.passwords = passwords
         self._trusts_certificates = trusts_certificates
 
     async def run(self) -> None:
-        """Keep the committed state up to date, and tokens, until cancelled."""
+        """Maintain the committed state, tokens and the audit log until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_loading())
             group.create_task(self._tokens.run())
+            group.create_task(self.audit.run())
 
     async def _keep_loading(self) -> None:
         while True:
@@ -109,12 +104,31 @@ class AuthService:
         trusted = self._trusts_certificates and GATEWAY_MARK not in metadata
         return certificate_name or None if trusted else None
 
-    async def authenticate(self, request: rpc.AuthenticateRequest) -> rpc.AuthenticateResponse:
-        """Return a token for a user that knows its password.
+    async def authenticate(
+        self, request: rpc.AuthenticateRequest, client: str = ""
+    ) -> rpc.AuthenticateResponse:
+        """Return a token for a correct password, and audit the attempt from address ``client``.
 
-        Raises AuthNotEnabled, NoPasswordUser or WrongPassword. Users or roles that change while
-        the password is looked at make it start again.
+        Raises AuthNotEnabled, NoPasswordUser, WrongPassword or TooManyRequests. If users or roles
+        change during the password check, the check is repeated.
         """
+        try:
+            response = await self._authenticate(request, client)
+        except AuthNotEnabled:
+            raise  # clients that have a password always try it first
+        except errors.DqliteError as error:
+            is_denied = isinstance(error, WrongPassword | NoPasswordUser)
+            outcome = Outcome.DENIED if is_denied else Outcome.FAILED
+            user = request.name if request.name in self.book.state.users else UNKNOWN_USER
+            reason = type(error).__name__
+            self.audit.record("login", outcome, user=user, client=client, reason=reason)
+            raise
+        self.audit.record("login", user=request.name, client=client)
+        return response
+
+    async def _authenticate(
+        self, request: rpc.AuthenticateRequest, client: str
+    ) -> rpc.AuthenticateResponse:
         for _ in range(MOST_ATTEMPTS):
             state = await self.newest()
             if not state.enabled:
@@ -123,7 +137,9 @@ class AuthService:
             if user is not None and user.no_password:
                 raise NoPasswordUser
             stored = None if user is None else user.password
-            if not await self._passwords.match(stored, request.password):
+            if not await self.passwords.match(
+                stored, request.password, client=client, user=request.name
+            ):
                 raise WrongPassword
             try:
                 token = await self._tokens.assign(Caller(request.name, state.revision))
@@ -167,7 +183,7 @@ class AuthService:
     async def _hashed(self, password: str, caller: Caller | None) -> str:
         # Hashing is dear, so nobody gets it who will be refused anyway.
         (await self.newest()).require_root(caller)
-        return await self._passwords.hashed(password)
+        return await self.passwords.hashed(password)
 
     # --- reads ---------------------------------------------------------------------------------
     async def status(self, _request: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
@@ -258,58 +274,3 @@ def _bare(token: str | bytes) -> str:
     if token[: len(BEARER)].lower() == BEARER:
         return token[len(BEARER) :].strip()
     return token
-
-
-class Passwords:
-    """bcrypt at one cost. Raises TooManyRequests when too many callers wait already."""
-
-    def __init__(self, cost: int = DEFAULT_COST) -> None:
-        self._cost = cost
-        self._threads = Aside(AT_ONCE)
-        self._waiting = 0
-        self._nobodys: bytes | None = None
-
-    async def hashed(self, password: str) -> str:
-        """Return base64 of the hash of a new password; raise PasswordTooLong above 72 bytes."""
-        plain = password.encode()
-        if len(plain) > MOST_BYTES:
-            raise PasswordTooLong
-        return base64.b64encode(await self._aside(lambda: self._hash(plain))).decode()
-
-    async def match(self, stored: bytes | None, password: str) -> bool:
-        """Tell whether a password is the one that was stored; None is nobody's.
-
-        For nobody it takes as long, so that the time does not tell which users there are.
-        """
-        plain = password.encode()
-        if stored is None:
-            if self._nobodys is None:
-                self._nobodys = await self._aside(lambda: self._hash(b""))
-            stored, plain = self._nobodys, b"-"
-        against = stored
-        return await self._aside(lambda: _matches(against, plain))
-
-    def _hash(self, plain: bytes) -> bytes:
-        import bcrypt  # most clusters have no users
-
-        return bcrypt.hashpw(plain, bcrypt.gensalt(self._cost, b"2a"))
-
-    async def _aside(self, work: Callable[[], T]) -> T:
-        if self._waiting >= MOST_WAITING:
-            raise errors.TooManyRequests
-        self._waiting += 1
-        try:
-            return await self._threads.run(work)
-        finally:
-            self._waiting -= 1
-
-
-def _matches(stored: bytes, plain: bytes) -> bool:
-    if len(plain) > MOST_BYTES:
-        return False
-    import bcrypt
-
-    try:
-        return bcrypt.checkpw(plain, stored)
-    except ValueError:  # no hash at all: a user without a password
-        return False

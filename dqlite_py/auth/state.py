@@ -108,6 +108,17 @@ class AuthState:
         if self.enabled and _named(caller).name not in self.users:
             raise PermissionDenied
 
+    def require_reads_of(self, earlier: AuthState, caller: Caller | None) -> None:
+        """Raise an AuthRefusal unless the caller can still read all that it could ``earlier``."""
+        self.require_user(caller)
+        if earlier.is_root(caller):
+            self.require_root(caller)
+        elif caller is not None and (user := earlier.users.get(caller.name)) is not None:
+            for role in user.roles:
+                for key, range_end, kind in earlier.roles.get(role, ()):
+                    if kind != WRITE:
+                        self.require_read(caller, key, range_end)
+
     def is_root(self, caller: Caller | None) -> bool:
         """Tell whether no permission would be refused to the caller."""
         if not self.enabled:

@@ -35,6 +35,7 @@ from dqlite_py.auth.state import ROOT, AuthState, Permission, User, is_valid_ran
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import Session
 
+MAX_TOKENS_PER_USER = 10_000
 VERSION_BYTES = 8
 
 _STATEMENTS = (
@@ -109,7 +110,14 @@ def load(session: Session) -> AuthState:
 
 
 def add_token(session: Session, sha256: bytes, user: str) -> None:
-    """Store whose token it is that has this hash."""
+    """Store a token's hash. A user that has ``MAX_TOKENS_PER_USER`` loses one of its own."""
+    query = "SELECT 1 FROM auth_tokens WHERE user=? LIMIT 1 OFFSET ?"
+    if list(session.execute(query, (user, MAX_TOKENS_PER_USER - 1))):
+        # The table records no ages. Hashes are random, so the next one is a random choice.
+        evict = """DELETE FROM auth_tokens WHERE sha256 = coalesce(
+            (SELECT min(sha256) FROM auth_tokens WHERE user=?1 AND sha256>?2),
+            (SELECT min(sha256) FROM auth_tokens WHERE user=?1))"""
+        _run(session, evict, (user, sha256))
     _run(session, "INSERT OR REPLACE INTO auth_tokens VALUES(?, ?)", (sha256, user))
 
 

@@ -152,7 +152,7 @@ class Ports:
         metrics = WebApp(table, self._status)
         self._metrics = HttpServer(metrics, _call_failed, reuse_port=serving.reuse_port)
         most_bytes = self._config.limits.max_request_bytes + REQUEST_OVERHEAD_BYTES
-        gateway = Gateway(self._routes, self._calls, most_message_bytes=most_bytes)
+        gateway = Gateway(self._routes, self._calls, callers, most_message_bytes=most_bytes)
         scratch = f"{self._config.member.data_dir}/{EXPORT_DIRECTORY}"  # emptied at every start
         sql = SqlPages(self._routes, self._calls, callers, most_bytes, scratch)
         web = WebApp(

@@ -31,7 +31,8 @@ from dqlite_py.api.routes import Route, table
 from dqlite_py.api.serving import REQUEST_OVERHEAD_BYTES
 from dqlite_py.api.version import CLUSTER_VERSION, PRODUCT_VERSION
 from dqlite_py.api.watch import WatchJudge
-from dqlite_py.auth.service import AuthService, Passwords
+from dqlite_py.auth.passwords import Passwords
+from dqlite_py.auth.service import AuthService
 from dqlite_py.auth.tokens import SimpleTokens, TokenKind
 from dqlite_py.backup.health import BackupHealth
 from dqlite_py.backup.saving import Saver
@@ -266,7 +267,7 @@ class Services:
         self.feeds = service.feeds
         self._calls += sql.routes(service, self.gate.as_caller)
         # The same calls for the program that this member runs in.
-        self.owned_sql = partial(sql.owned, service)
+        self.owned_sql = partial(sql.owned, service, self.users.audit)
 
     def _serve_snapshots(self) -> None:
         """Serve snapshots of all databases, and save some by itself."""

@@ -11,11 +11,15 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from dqlite_py.auth.book import AuthBook
+from dqlite_py.auth.grants import Grant
 from dqlite_py.auth.refusals import PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
+from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import ReplicaPort
 
 PREFIX = b"dqlite/sql/"
+PROBE = "SELECT 1"  # every released driver sends it to connect and to learn the version
 
 
 def require_read(state: AuthState, caller: Caller | None, database: str) -> None:
@@ -35,6 +39,32 @@ def may_read(state: AuthState, caller: Caller | None, database: str) -> bool:
 def require_write(state: AuthState, caller: Caller | None, database: str) -> None:
     """Like ``require_read``, for writing; the schema is written like anything else."""
     state.require_write(caller, PREFIX + database.encode(), b"")
+
+
+def require_query(state: AuthState, caller: Caller | None, request: pb.QueryRequest) -> None:
+    """Like ``require_read``, but a write-only user may send the drivers' connection probe.
+
+    The probe reads no table. It returns the database's version, as every write does.
+    """
+    is_probe = request.statement.sql == PROBE and not request.more
+    if is_probe and not may_read(state, caller, request.database):
+        require_write(state, caller, request.database)
+    else:
+        require_read(state, caller, request.database)
+
+
+def write_grant(
+    book: AuthBook, caller: Caller | None, database: str, on_revoked: Callable[[], None]
+) -> Grant:
+    """Return the grant of a write that was just authorized; it covers reading if that was too."""
+    reads = may_read(book.state, caller, database)
+
+    def require(state: AuthState, current: Caller | None) -> None:
+        require_write(state, current, database)
+        if reads:
+            require_read(state, current, database)
+
+    return Grant(book, caller, require, on_revoked)
 
 
 def packed_caller(packed: Any) -> Caller | None:

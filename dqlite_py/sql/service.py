@@ -34,8 +34,10 @@ from dqlite_py.sql.access import (
     may_read,
     own_write_applied,
     packed_caller,
+    require_query,
     require_read,
     require_write,
+    write_grant,
 )
 from dqlite_py.sql.clients import Clients
 from dqlite_py.sql.feed import Feeds
@@ -113,6 +115,11 @@ class SqlService:
         replica.register_call(INTERRUPT, self._serve_interrupt)
         replica.register_call(READ, self._serve_read)
 
+    @property
+    def book(self) -> AuthBook:
+        """The users and roles by which requests are authorized."""
+        return self._book
+
     # --- writing ----------------------------------------------------------------------------
     async def execute(
         self, request: pb.ExecuteRequest, caller: Caller | None
@@ -182,10 +189,15 @@ class SqlService:
         named = database, request.idempotency_key
         if named[1]:
             self._running.setdefault(named, []).append(work)
+        grant = write_grant(self._book, caller, database, partial(setattr, work, "stopped", True))
         try:
             with self._transactions.waiting:
                 outcome = await self._replica.databases.submit(database, asked, size_bytes)
+        except StatementError:
+            grant.check()  # the statement was interrupted, and has had no effect
+            raise
         finally:
+            grant.close()
             work.stopped = True  # whoever asked may have given up
             if named[1]:
                 self._running[named].remove(work)
@@ -281,7 +293,7 @@ class SqlService:
             return pb.QueryResponse(unfinished=True)
         book = self._book
         before = book.state if book.is_off else await book.known()
-        require_read(before, caller, request.database)
+        require_query(before, caller, request)
         version = self._version(request.database)
         query = partial(reads.read, request=request, version=version)
         if request.more:
@@ -290,7 +302,7 @@ class SqlService:
         found, newest = await self._replica.databases.read(request.database, query)
         response, is_short = found
         if not (book.is_off and before is book.state):
-            require_read(await book.known(), caller, request.database)
+            require_query(await book.known(), caller, request)
         response.version = 2 * newest
         if is_short:
             self._short.proved(request)
@@ -312,7 +324,7 @@ class SqlService:
         if request.database == KEYSPACE:
             await self._query_keyspace(request, state, caller, found)
             return
-        require_read(state, caller, request.database)
+        require_query(state, caller, request)
         databases = self._replica.databases
         found.version = self._version(request.database)
         try:
@@ -320,7 +332,7 @@ class SqlService:
         except NotCapable:
             await self._ask_leader(request, caller, found)
         # Again: the answer may be newer than the state that permitted it.
-        require_read(await self._book.known(), caller, request.database)
+        require_query(await self._book.known(), caller, request)
 
     async def _ask_leader(
         self, request: pb.QueryRequest, caller: Caller | None, found: Pieces

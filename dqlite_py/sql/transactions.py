@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import msgpack
 
 from dqlite_py.auth.book import AuthBook
+from dqlite_py.auth.grants import Grant
+from dqlite_py.auth.refusals import PermissionDenied
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import (
     DqliteError,
@@ -27,7 +30,13 @@ from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import ReplicaPort, Session
 from dqlite_py.replica.write_turns import Transaction
 from dqlite_py.sql import keys, values
-from dqlite_py.sql.access import may_read, own_write_applied, packed_caller, require_write
+from dqlite_py.sql.access import (
+    may_read,
+    own_write_applied,
+    packed_caller,
+    require_write,
+    write_grant,
+)
 from dqlite_py.sql.clients import Clients, Looking
 from dqlite_py.sql.keyspace import KEYSPACE
 from dqlite_py.sql.limits import SqlLimits, Work
@@ -68,6 +77,7 @@ class _Open:
     """A transaction of a client that is connected to some member."""
 
     held: Transaction
+    grant: Grant  # closed when the transaction is forgotten
     name: str
     key: str
     state: ConnectionState | None  # of its client's connection, until the first statement
@@ -129,6 +139,7 @@ class Transactions:
     """The transactions that this member holds as leader. Event loop only.
 
     Who gave up without saying so leaves one behind; it ends when somebody waits for the database.
+    A transaction whose user loses a permission that it began with is rolled back at once.
     """
 
     def __init__(
@@ -168,27 +179,41 @@ class Transactions:
                 self._looked_at.discard(member_id)
             for number in left:
                 self._wanted.discard(number)
-                if (found := self._open.pop(number, None)) is not None:
-                    found.held.abandon()
+                self._abandon(number)
+                self._forget(number)
+
+    def _abandon(self, number: bytes) -> None:
+        """Roll a transaction back if it is open. This interrupts its running statement."""
+        if (found := self._open.get(number)) is not None:
+            found.held.abandon()
+
+    def _forget(self, number: bytes) -> None:
+        if (found := self._open.pop(number, None)) is not None:
+            found.grant.close()
 
     async def _begin(self, payload: bytes) -> bytes:
         """Answer with this member's id and the response to ``begin``."""
         caller, number, data = msgpack.unpackb(payload)
         asked = pb.TransactRequest.Begin.FromString(data)
         self._wanted.add(number)  # before anything that takes time: its client may give up
+        grant = None
         try:
             state, who = await self._book.known(), packed_caller(caller)
             require_write(state, who, asked.database)
             for gone in [key for key, one in self._open.items() if one.held.over]:
-                del self._open[gone]
-            response = await self._begun(number, asked, may_read(state, who, asked.database))
+                self._forget(gone)
+            grant = write_grant(self._book, who, asked.database, partial(self._abandon, number))
+            response = await self._begun(number, asked, may_read(state, who, asked.database), grant)
         finally:
             self._wanted.discard(number)
+            opened = self._open.get(number)
+            if grant is not None and (opened is None or opened.grant is not grant):
+                grant.close()
         answer: bytes = msgpack.packb([self._replica.member_id, response.SerializeToString()])
         return answer
 
     async def _begun(
-        self, number: bytes, asked: pb.TransactRequest.Begin, sees_rows: bool
+        self, number: bytes, asked: pb.TransactRequest.Begin, sees_rows: bool, grant: Grant
     ) -> pb.TransactResponse:
         limit_s = min(asked.timeout_ms / 1000 or self._limits.idle_s, self._limits.idle_s)
         if not asked.anew:
@@ -205,6 +230,7 @@ class Transactions:
                 known = await held.run(
                     lambda session: keys.find(session, asked.idempotency_key, newest, b"")
                 )
+            grant.check()
             if number not in self._wanted:
                 raise TransactionEnded  # its client gave up while it waited
         except BaseException:
@@ -213,8 +239,10 @@ class Transactions:
         if known is not None:  # it has been committed before
             held.abandon()
             return pb.TransactResponse(version=2 * known[0] + 1)
+        self._forget(number)  # the request may have been sent before
         self._open[number] = _Open(
             held,
+            grant,
             asked.database,
             asked.idempotency_key,
             values.writing_state(asked, 2 * newest),
@@ -236,17 +264,20 @@ class Transactions:
         if found is None:
             self._wanted.discard(number)
             response = ended()
+        elif request.WhichOneof("request") == "rollback":
+            self._abandon(number)
+            self._forget(number)
+            response = pb.TransactResponse()
         elif request.WhichOneof("request") == "commit":
             # Raised before anything has happened, so it may be asked again.
             require_write(await self._book.known(), packed_caller(caller), found.name)
-            self._open.pop(number, None)
+            found.grant.check()
+            self._forget(number)
             response = await self._commit(found)
-        elif request.WhichOneof("request") == "rollback":
-            del self._open[number]
-            found.held.abandon()
-            response = pb.TransactResponse()
         else:
+            found.grant.check()
             response = await self._run(found, request)
+            found.grant.check()
         index = self._replica.applied_index.to_bytes(_INDEX_BYTES, "big")
         packed: bytes = response.SerializeToString()
         return index + packed
@@ -441,7 +472,8 @@ class Conversation:
     ) -> pb.TransactResponse:
         """Pass on what comes after ``begin``.
 
-        Only a commit raises: OutcomeUnknown, or an AuthRefusal, after which it may be asked again.
+        Raises PermissionDenied if a revocation has rolled the transaction back. Otherwise only a
+        commit raises: OutcomeUnknown, or an AuthRefusal, after which it may be retried.
         """
         commits = request.HasField("commit")
         if self._older is not None and request.HasField("execute"):
@@ -459,6 +491,8 @@ class Conversation:
                 self._set_open(not isinstance(error, OutcomeUnknown))
                 raise
             await self.give_up()  # whatever came of the request, the transaction will not
+            if isinstance(error, PermissionDenied):
+                raise
             response = ended()
         else:
             if commits:

@@ -10,18 +10,21 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
+from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final
 
+from dqlite_py.api.status import status_of
 from dqlite_py.api.web_callers import WebCallers
 from dqlite_py.auth.book import AuthBook
 from dqlite_py.auth.refusals import AuthNotEnabled
 from dqlite_py.cluster.tokens import Token
-from dqlite_py.errors import InvalidSetting
+from dqlite_py.errors import InvalidSetting, TooManyRequests
 from dqlite_py.http.grpc.service import Call, Code, Refused
 from dqlite_py.http.web import WebRequest
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.status.site import Parts
+from dqlite_py.system.audit import Outcome
 
 AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
 LASTS_S: Final = 3600.0  # a login with the token, after its last use
@@ -44,7 +47,6 @@ class Logins:
         self._calls = parts.calls
         self._tokens = token.accepted
         self._used_s: dict[str, float] = {}  # by login with the token, the latest last
-        self._turn = asyncio.Lock()  # guessing goes one by one
 
     def wanted(self, request: WebRequest) -> dict[str, Any]:
         """Return what a login needs: a user, or the token, and why neither would do."""
@@ -71,9 +73,7 @@ class Logins:
                 return {"login": answer.token}
         if not _is_private(request):
             raise Refused(Code.PERMISSION_DENIED, CLEAR)
-        async with self._turn:
-            if not await asyncio.to_thread(self._is_token, asked.password):
-                raise Refused(Code.UNAUTHENTICATED, WRONG)
+        await self._require_token(asked.password, request.client)
         login = secrets.token_urlsafe()
         self._used_s[login] = asyncio.get_running_loop().time()
         if len(self._used_s) > MOST:
@@ -93,6 +93,18 @@ class Logins:
             raise Refused(Code.UNAUTHENTICATED, LOG_IN)
         self._used_s[login] = now_s
         return Call(client=request.client)
+
+    async def _require_token(self, given: str, client: str) -> None:
+        """Raise Refused unless ``given`` is the cluster's token; audit the attempt."""
+        users = self._callers.users
+        try:
+            is_valid = await users.passwords.verify(partial(self._is_token, given), client)
+        except TooManyRequests as error:
+            raise Refused(*status_of(error)) from error
+        outcome = Outcome.OK if is_valid else Outcome.DENIED
+        users.audit.record("login", outcome, client=client, credential="cluster-token")
+        if not is_valid:
+            raise Refused(Code.UNAUTHENTICATED, WRONG)
 
     def _is_token(self, given: str) -> bool:
         try:

@@ -24,6 +24,7 @@ MAX_CLIENTS: Final = 16  # per window and source; further addresses share OTHER
 MAX_SOURCES: Final = 10_000  # per window; further users share OTHER
 MAX_FIELD_CHARS: Final = 200
 OTHER: Final = "(other)"
+UNKNOWN_USER: Final = "(unknown)"  # replaces a name that no user has, which may be a password
 
 Value = str | int | bool
 

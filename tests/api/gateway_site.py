@@ -10,9 +10,11 @@ from dqlite_py.api.calls import Calls
 from dqlite_py.api.gateway import Gateway
 from dqlite_py.api.routes import Access, Call, Send, route, table
 from dqlite_py.api.status import Code
+from dqlite_py.api.web_callers import WebCallers
 from dqlite_py.errors import LeaseNotFound
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
+from tests.api.no_users import NoUsers
 from tests.kit.loop import run_virtual
 from tests.kit.web_client import RecordedAnswer, ask, request
 
@@ -23,7 +25,7 @@ KEY = b'{"key":"Zm9v"}'
 class Site:
     """A gateway over a range, a put, a lease's renewal, a watch and a snapshot."""
 
-    def __init__(self) -> None:
+    def __init__(self, origins: tuple[str, ...] = ("*",)) -> None:
         self.calls: list[Call] = []
         self.failures: list[tuple[str, str]] = []
         self.error: Exception | None = None
@@ -35,7 +37,9 @@ class Site:
             route("/etcdserverpb.Maintenance/Snapshot", self.snapshot, Access.ROOT_HERE),
         ]
         self.told = Calls(routes, lambda path, error: self.failures.append((path, repr(error))))
-        self.gateway = Gateway(table(routes), self.told, most_message_bytes=MOST_BYTES)
+        users: Any = NoUsers()
+        callers = WebCallers(users, origins)
+        self.gateway = Gateway(table(routes), self.told, callers, most_message_bytes=MOST_BYTES)
 
     @property
     def handled(self) -> list[tuple[str, Code]]:

@@ -6,6 +6,7 @@ from typing import Any
 
 from dqlite_py.api.gate import Gate
 from dqlite_py.auth.state import AuthState
+from dqlite_py.system.audit import AuditLog
 
 
 class NoUsers:
@@ -15,6 +16,9 @@ class NoUsers:
 
     def __init__(self) -> None:
         self.book = self
+        self.audit = AuditLog()
+        self.state = AuthState()
+        self.observers: dict[object, None] = {}
 
     async def known(self) -> AuthState:
         return AuthState()

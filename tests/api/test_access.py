@@ -27,6 +27,7 @@ from dqlite_py.auth.refusals import UserEmpty
 from dqlite_py.auth.state import AuthState
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.status.site import overview_route
+from dqlite_py.system.audit import AuditLog
 
 EXPECTED = {
     Access.ANYBODY: {
@@ -130,7 +131,8 @@ class Lagging:
 
     def __init__(self, *, enabled: bool) -> None:
         self.book = self
-        self.heard = AuthState(enabled=True)
+        self.audit = AuditLog()
+        self.state = self.heard = AuthState(enabled=True)
         self.truth = AuthState(enabled=enabled)
 
     async def known(self) -> AuthState:
@@ -156,7 +158,7 @@ def test_nobody_is_refused_for_users_that_are_switched_off_already(method: str) 
         path = f"/etcdserverpb.{method}"
         one = route(path, handler, every_route()[path].access)
         gate: Any = Gate(Lagging(enabled=enabled))  # type: ignore[arg-type]
-        return asyncio.run(gate.guard([one])[0].handler(rpc.PutRequest(), Call({}, None)))
+        return asyncio.run(gate.guard([one])[0].handler(one.request_type(), Call({}, None)))
 
     assert asked(enabled=False) == "done"
     with pytest.raises(UserEmpty):
@@ -184,7 +186,7 @@ def test_what_nobody_judges_later_is_not_open_where_users_are_not_known_to_be_on
         member = Lagging(enabled=enabled)
         member.is_off, member.heard = True, AuthState()
         gate: Any = Gate(member)  # type: ignore[arg-type]
-        return asyncio.run(gate.guard([one])[0].handler(rpc.PutRequest(), Call({}, None)))
+        return asyncio.run(gate.guard([one])[0].handler(one.request_type(), Call({}, None)))
 
     assert asked(enabled=False) == "done"
     with pytest.raises(UserEmpty):

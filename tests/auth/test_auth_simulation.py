@@ -20,8 +20,9 @@ from dqlite_py.api.gate import Gate
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Call, Route, table
 from dqlite_py.auth import tables
+from dqlite_py.auth.passwords import MIN_COST, Passwords
 from dqlite_py.auth.refusals import PermissionDenied, UserEmpty
-from dqlite_py.auth.service import MIN_COST, AuthService, Passwords
+from dqlite_py.auth.service import AuthService
 from dqlite_py.auth.state import Caller
 from dqlite_py.auth.tokens import SimpleTokens
 from dqlite_py.errors import OutcomeUnknown, RequestRefused

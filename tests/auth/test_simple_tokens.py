@@ -134,11 +134,11 @@ def test_a_token_that_ends_while_it_is_looked_up_is_not_remembered(
 def test_users_that_change_while_a_password_is_looked_at_make_it_start_again(
     etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    passwords = etcd.auth._passwords
+    passwords = etcd.auth.passwords
     match, changes = passwords.match, [rpc.AuthUserChangePasswordRequest]
 
-    async def overtaken(stored: bytes | None, password: str) -> bool:
-        found = await match(stored, password)
+    async def overtaken(stored: bytes | None, password: str, **who: str) -> bool:
+        found = await match(stored, password, **who)
         if changes:
             request = changes.pop()(name="alice", password="new")
             await etcd.auth.user_change_password(request, etcd.root)

@@ -7,7 +7,8 @@ from collections.abc import Awaitable
 from random import Random
 from typing import Any, TypeVar
 
-from dqlite_py.auth.service import MIN_COST, AuthService, Passwords
+from dqlite_py.auth.passwords import MIN_COST, Passwords
+from dqlite_py.auth.service import AuthService
 from dqlite_py.auth.state import Caller
 from dqlite_py.auth.tokens import SimpleTokens
 from dqlite_py.kv.service import AuthCommands

@@ -1,0 +1,125 @@
+"""A bounded queue that serves groups of waiters in rotation, at every level of a hierarchy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Hashable
+from typing import Final
+
+from dqlite_py.errors import TooManyRequests
+
+MAX_PENALTIES: Final = 4096  # remembered for groups that have no waiter
+
+Path = tuple[Hashable, ...]
+
+
+class _Group:
+    """The waiters whose paths share a prefix. The last level holds one waiter each."""
+
+    __slots__ = ("children", "rank", "size")
+
+    def __init__(self, rank: int) -> None:
+        self.children: dict[Hashable, _Group] = {}
+        self.rank = rank  # the sibling with the lowest rank is served next
+        self.size = 0
+
+
+class FairQueue:
+    """Hands out a fixed number of slots. Event loop only.
+
+    A waiter names its groups from the widest to the narrowest, such as an address and then a user.
+    Sibling groups take turns however many waiters each has, and a group that was just served goes
+    last. When the queue is full, the newest waiter of the largest group is refused.
+    """
+
+    def __init__(self, slots: int, max_waiting: int) -> None:
+        self._slots = self._free = slots
+        self._max_waiting = max_waiting
+        self._root = _Group(0)
+        self._clock = 0  # advances with each slot that is handed out
+        self._penalties: dict[Path, int] = {}  # ranks, the oldest first
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no slot is in use."""
+        return self._free == self._slots
+
+    async def acquire(self, path: Path) -> None:
+        """Wait for a slot, which the caller must release. Raises TooManyRequests."""
+        granted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._insert((*path, granted))
+        if self._root.size > self._max_waiting:
+            self._settle(self._largest(), is_granted=False)
+        self._dispatch()
+        try:
+            if not await asyncio.shield(granted):
+                raise TooManyRequests
+        except asyncio.CancelledError:
+            if not granted.done():
+                self._remove((*path, granted))
+            elif granted.result():
+                self.release()
+            raise
+
+    def release(self) -> None:
+        """Pass a slot on to the next waiter."""
+        self._free += 1
+        self._dispatch()
+
+    def penalize(self, path: Path) -> None:
+        """Make the groups on ``path`` yield to new groups for one round, even after they empty."""
+        parent: _Group | None = self._root
+        for depth, key in enumerate(path, 1):
+            rank = self._clock + 1 + (len(parent.children) if parent else 0)
+            self._penalties.pop(path[:depth], None)
+            self._penalties[path[:depth]] = rank
+            parent = parent.children.get(key) if parent else None
+            if parent is not None:
+                parent.rank = rank
+        while len(self._penalties) > MAX_PENALTIES:
+            del self._penalties[next(iter(self._penalties))]
+
+    def _dispatch(self) -> None:
+        while self._free and self._root.size:
+            self._free -= 1
+            self._clock += 1
+            group, path = self._root, []
+            while group.children:
+                key, group = min(group.children.items(), key=lambda item: item[1].rank)
+                group.rank = self._clock + 1
+                path.append(key)
+            self._settle(tuple(path), is_granted=True)
+
+    def _largest(self) -> Path:
+        group, path = self._root, []
+        while group.children:
+            newest_first = reversed(group.children.items())
+            key, group = max(newest_first, key=lambda item: (item[1].size, item[1].rank))
+            path.append(key)
+        return tuple(path)
+
+    def _settle(self, path: Path, *, is_granted: bool) -> None:
+        self._remove(path)
+        waiter = path[-1]
+        assert isinstance(waiter, asyncio.Future)
+        waiter.set_result(is_granted)
+
+    def _insert(self, path: Path) -> None:
+        group = self._root
+        group.size += 1
+        for depth, key in enumerate(path, 1):
+            if key not in group.children:
+                rank = max(self._clock, self._penalties.get(path[:depth], 0))
+                group.children[key] = _Group(rank)
+            group = group.children[key]
+            group.size += 1
+
+    def _remove(self, path: Path) -> None:
+        parent = self._root
+        parent.size -= 1
+        for key in path:
+            group = parent.children[key]
+            group.size -= 1
+            if not group.size:
+                del parent.children[key]
+            parent = group

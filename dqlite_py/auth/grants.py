@@ -1,0 +1,95 @@
+"""Revocation for operations that outlast their permission check, such as open transactions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+from dqlite_py.auth.book import AuthBook
+from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
+from dqlite_py.auth.state import OWNER, AuthState, Caller
+
+# Raises an AuthRefusal unless the state permits the caller's operation.
+Requirement = Callable[[AuthState, Caller | None], None]
+
+
+class Grant:
+    """The permission on which a running operation depends. Event loop only.
+
+    It is revoked when a committed change removes the permission or changes the user's password.
+    Unrelated changes and expired tokens do not revoke it. A grant does not replace the initial
+    check: on a lagging member, it takes effect with the first state that permits the operation.
+    """
+
+    def __init__(
+        self,
+        book: AuthBook,
+        caller: Caller | None,
+        require: Requirement,
+        on_revoked: Callable[[], None],
+    ) -> None:
+        """``on_revoked`` runs once, soon after the revocation, unless the grant is closed first."""
+        self.is_revoked = False
+        self._book = book
+        self._name = "" if caller is None else caller.name
+        self._require = require
+        self._on_revoked = on_revoked
+        self._notification: asyncio.Handle | None = None
+        self._permitted_by = book.state if self._is_permitted(book.state) else None
+        if caller != OWNER:
+            book.observers[self._observe] = None
+
+    def check(self) -> None:
+        """Raise PermissionDenied if the grant is revoked."""
+        if self.is_revoked:
+            raise PermissionDenied
+
+    def close(self) -> None:
+        """Stop following changes. May be called more than once."""
+        self._book.observers.pop(self._observe, None)
+        if self._notification is not None:
+            self._notification.cancel()
+
+    def _observe(self, state: AuthState) -> None:
+        before = self._permitted_by
+        if self._is_permitted(state) and (before is None or self._same_password(before, state)):
+            self._permitted_by = state
+        elif before is not None:
+            self.close()
+            self.is_revoked = True
+            # Deferred because the replica is in the middle of applying an entry.
+            self._notification = asyncio.get_running_loop().call_soon(self._on_revoked)
+
+    def _is_permitted(self, state: AuthState) -> bool:
+        if state.enabled:
+            try:
+                self._require(state, Caller(self._name, state.revision))
+            except AuthRefusal:
+                return False
+        return True
+
+    def _same_password(self, before: AuthState, after: AuthState) -> bool:
+        old, new = before.users.get(self._name), after.users.get(self._name)
+        return (
+            not after.enabled or old is None or (new is not None and old.password == new.password)
+        )
+
+
+@asynccontextmanager
+async def until_revoked(
+    book: AuthBook, caller: Caller | None, require: Requirement
+) -> AsyncIterator[None]:
+    """Cancel the block and raise PermissionDenied when its `Grant` is revoked."""
+    scope = asyncio.timeout(None)
+    try:
+        async with scope:
+            grant = Grant(book, caller, require, lambda: scope.reschedule(0))
+            try:
+                yield
+            finally:
+                grant.close()
+    except TimeoutError:
+        if scope.expired():
+            raise PermissionDenied from None
+        raise

@@ -1,0 +1,129 @@
+"""Password hashing and verification, on dedicated threads that clients share fairly."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+import os
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from ipaddress import IPv6Address, ip_address
+from typing import Final, TypeVar
+
+from dqlite_py.auth.fair_queue import FairQueue, Path
+from dqlite_py.auth.refusals import PasswordTooLong
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+MIN_COST, DEFAULT_COST, MAX_COST = 4, 10, 31
+MAX_PASSWORD_BYTES: Final = 72  # bcrypt ignores the rest
+MAX_WAITING: Final = 1024
+# Added to the threads' nice value. A larger one would starve logins on a busy machine.
+NICENESS: Final = 5
+_CPUS_FOR_TWO_THREADS: Final = 4
+_HOST_BITS: Final = 64  # of an IPv6 address; one machine can use them all
+
+
+class Passwords:
+    """Runs bcrypt at one cost. Event loop only.
+
+    Checks wait in a `FairQueue` by client address, then user, then password. Every method raises
+    TooManyRequests if the queue is full and the caller belongs to its largest group.
+    """
+
+    def __init__(self, cost: int = DEFAULT_COST) -> None:
+        self._cost = cost
+        self._threads = 2 if (os.cpu_count() or 1) >= _CPUS_FOR_TWO_THREADS else 1
+        self._queue = FairQueue(self._threads, MAX_WAITING)
+        self._executor: ThreadPoolExecutor | None = None  # exists only while there is work
+
+    async def hashed(self, password: str) -> str:
+        """Return base64 of the hash of a new password; raise PasswordTooLong above 72 bytes."""
+        plain = password.encode()
+        if len(plain) > MAX_PASSWORD_BYTES:
+            raise PasswordTooLong
+        return base64.b64encode(await self._run((None,), partial(self._hash, plain))).decode()
+
+    async def match(self, stored: bytes | None, password: str, *, client: str, user: str) -> bool:
+        """Return whether ``password`` matches the stored hash of ``user``.
+
+        ``stored`` is None if there is no such user. That check takes as long as any other, and all
+        unknown names share one group, so inventing names gains a client nothing.
+        """
+        if stored is None:
+            return await self.verify(self._reject_slowly, client=client)
+        plain = password.encode()[: MAX_PASSWORD_BYTES + 1]
+        return await self.verify(partial(_matches, stored, plain), client, user, plain)
+
+    async def verify(
+        self, check: Callable[[], bool], client: str, user: str = "", password: bytes = b""
+    ) -> bool:
+        """Run a slow check of a credential. After a failure, other clients and users go first."""
+        account = _network(client), user
+        is_valid = await self._run((*account, password), check)
+        if not is_valid:
+            self._queue.penalize(account)
+        return is_valid
+
+    def _reject_slowly(self) -> bool:
+        self._hash(b"")
+        return False
+
+    def _hash(self, plain: bytes) -> bytes:
+        import bcrypt  # most clusters have no users
+
+        return bcrypt.hashpw(plain, bcrypt.gensalt(self._cost, b"2a"))
+
+    async def _run(self, path: Path, work: Callable[[], T]) -> T:
+        """Work that has begun keeps its slot until it ends, even if the caller is cancelled."""
+        await self._queue.acquire(path)
+        try:
+            if self._executor is None:
+                self._executor = ThreadPoolExecutor(self._threads, "passwords", _lower_priority)
+            running = asyncio.get_running_loop().run_in_executor(self._executor, work)
+        except BaseException:
+            self._release()
+            raise
+        running.add_done_callback(self._release)
+        return await asyncio.shield(running)
+
+    def _release(self, _finished: object = None) -> None:
+        self._queue.release()
+        if self._queue.is_idle and self._executor is not None:
+            self._executor.shutdown(wait=False)
+            self._executor = None
+
+
+def _lower_priority() -> None:
+    if sys.platform == "linux":  # elsewhere the nice value belongs to the whole process
+        try:
+            os.nice(NICENESS)
+        except OSError as error:
+            log.debug("cannot lower the priority of password checks", extra={"reason": str(error)})
+
+
+def _network(client: str) -> str | int:
+    """Return the key under which a client address waits: itself, or its /64 for IPv6."""
+    try:
+        address = ip_address(client)
+    except ValueError:  # a Unix socket
+        return client
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is None:
+        return int(address) >> _HOST_BITS
+    return client
+
+
+def _matches(stored: bytes, plain: bytes) -> bool:
+    if len(plain) > MAX_PASSWORD_BYTES:
+        return False
+    import bcrypt
+
+    try:
+        return bcrypt.checkpw(plain, stored)
+    except ValueError:  # no hash at all: a user without a password
+        return False
