@@ -176,7 +176,7 @@ def _open_door() -> None:
 
 def _forgotten_keys() -> None:
     keys: Any = importlib.import_module("dqlite_py.sql.keys")
-    _put(keys, find=lambda *_: None, store=lambda *_: None)
+    _put(keys, find=lambda *_: None, store=lambda *_, **__: None)
 
 
 def _ignored_version() -> None:

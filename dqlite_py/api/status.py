@@ -70,6 +70,10 @@ STATUS: dict[type[errors.DqliteError], tuple[Code, str]] = {
         Code.FAILED_PRECONDITION,
         "dqlite: the idempotency key is too old to tell whether its request took effect",
     ),
+    keys.ResponseEvicted: (
+        Code.FAILED_PRECONDITION,
+        "dqlite: the idempotency key is too old to return its response; a request has run under it",
+    ),
     feed.NothingKept: (
         Code.FAILED_PRECONDITION,
         "dqlite: no changes are kept of this database: PRAGMA change_log=ON lets it keep them",

@@ -1,80 +1,146 @@
-"""Requests that were repeated under the same key take effect once (rule 11).
+"""Idempotency keys: a request that is repeated under the same key takes effect once (rule 11).
 
-What a request came to is written beside its effect, in the same savepoint. It is forgotten after
-so many entries of the log. A key begins with the version of the database that its client knew
-before it first sent the request; so a key that may have been forgotten is known by its age, and
-refused.
+The record of a request is written in the same savepoint as its effect. A key begins with a version
+of the database that its client knew before it first sent the request, so a key whose record may
+have been deleted is recognized by its age, and refused.
+
+A sequenced key, ``VERSION:seq:CLIENT:NUMBER``, replaces the previous record of its client. Any
+other key has a record of its own. ``key_table`` bounds the size of all records.
 """
 
 from __future__ import annotations
 
+import re
 from hashlib import sha256
-from typing import Final
+from typing import Any, Final
 
+import apsw
+
+from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
-from dqlite_py.replica.contract import Session
+from dqlite_py.sql import key_table
+from dqlite_py.sql.key_table import Connection, KeyTable
 
-KEPT_ENTRIES: Final = 100_000
+KEPT_ENTRIES: Final = 100_000  # the same in all releases: each relies on the others' expiry
 RESPONSE_BYTES_MAX: Final = 1 << 20
 VERSION_DIGITS_MAX: Final = 20  # Python reads no number of thousands of digits
 
+_SEQUENCED: Final = re.compile(r"[0-9]{1,20}:seq:[0-9a-f]{32}:[0-9a-f]{16}")
+_RECORD: Final = "SELECT key, entry, sha256, response, owner FROM _dqlite_requests WHERE key = ?"
+_NEWEST_OF_CLIENT: Final = """SELECT key, entry, sha256, response, owner FROM _dqlite_requests
+    WHERE key > ? AND key < ? ORDER BY key DESC LIMIT 1"""
+_REPLACE_IN_PLACE: Final = """UPDATE _dqlite_requests
+    SET key = ?1, entry = ?2, sha256 = ?3, response = ?4
+    WHERE key = (SELECT max(key) FROM _dqlite_requests WHERE key > ?6 AND key < ?7)
+    AND owner = ?5 AND length(sha256) = length(?3)
+    AND (length(response) + ?8 - 1) / ?8 = (length(?4) + ?8 - 1) / ?8"""
+
 
 class InvalidKey(RequestRefused):
-    """The key does not begin with a version and a colon, or names another request."""
+    """The key is malformed, or belongs to another request or another user."""
 
 
 class KeyForgotten(OutcomeUnknown):
-    """The key is so old that nobody can say any more whether its request took effect."""
+    """The record of the key may have been deleted, so its request may or may not have run."""
+
+
+class ResponseEvicted(KeyForgotten):
+    """A request has run under the key, but its response is no longer stored."""
+
+
+def owner(state: AuthState, caller: Caller | None) -> str:
+    """Return the name of the user that a caller's records belong to; empty if there is none."""
+    return caller.name if state.enabled and caller is not None else ""
 
 
 def fingerprint(request: bytes) -> bytes:
-    """Return what tells the request from others under the same key."""
+    """Return a digest that distinguishes the request from others under the same key."""
     return sha256(request).digest()
 
 
-def find(session: Session, key: str, newest: int, wanted: bytes) -> tuple[int, bytes] | None:
-    """Return what the request with this key came to, and after which entry; None for a new one.
+def find(
+    session: Connection, key: str, _newest: int, wanted: bytes, user: str = ""
+) -> tuple[int, bytes] | None:
+    """Return the entry on which the request with this key ran and its response; None if it is new.
 
-    ``newest`` is the index of the last entry that changed the database, ``wanted`` the request's
-    fingerprint. Raises InvalidKey or KeyForgotten.
+    ``wanted`` is the request's fingerprint, and ``user`` is empty if authentication is off.
+    Raises InvalidKey or KeyForgotten.
     """
     version, colon, _ = key.partition(":")
     if not colon or not version.isdecimal() or len(version) > VERSION_DIGITS_MAX:
         raise InvalidKey
-    session.execute(
-        "CREATE TABLE IF NOT EXISTS _dqlite_requests(key TEXT PRIMARY KEY, entry INTEGER NOT NULL, "
-        "sha256 BLOB NOT NULL, response BLOB NOT NULL) WITHOUT ROWID"
-    )
-    session.execute(
-        "CREATE INDEX IF NOT EXISTS _dqlite_requests_by_entry ON _dqlite_requests(entry)"
-    )
-    query = "SELECT entry, sha256, response FROM _dqlite_requests WHERE key = ?"
-    for entry, found, response in session.execute(query, (key,)):
-        if found != wanted:
+    sequenced = key_table.is_sequenced(key)
+    if sequenced and not _SEQUENCED.fullmatch(key):
+        raise InvalidKey
+    for stored_key, entry, stored, response, name in _lookup(session, key, sequenced=sequenced):
+        if user and name and user != name:
+            raise InvalidKey
+        if stored_key < key:
+            return None
+        if stored_key > key:  # the client has gone on to a later request
+            raise KeyForgotten
+        if stored == key_table.EVICTED:
+            raise ResponseEvicted
+        if stored != wanted:
             raise InvalidKey
         return entry, response
-    known = int(version) // 2
-    if known < newest - KEPT_ENTRIES:
-        # Only what was stored before the oldest row that is left can have been forgotten. Where
-        # little is written, the version that a client was told a moment ago may be that old.
-        for (oldest,) in session.execute("SELECT min(entry) FROM _dqlite_requests"):
-            if oldest is not None and known < oldest:
-                raise KeyForgotten
+    if int(version) // 2 < KeyTable.load(session, KEPT_ENTRIES).floor_for(sequenced, user):
+        raise KeyForgotten
     return None
 
 
-def store(session: Session, key: str, newest: int, wanted: bytes, response: bytes) -> None:
-    """Remember what the request came to; forget those of long ago.
+def _lookup(session: Connection, key: str, *, sequenced: bool) -> list[Any]:
+    """Return the record of a key, or the newest record of its client: at most one row."""
+    query = (_NEWEST_OF_CLIENT, key_table.client_range(key)) if sequenced else (_RECORD, (key,))
+    rows: list[Any]
+    try:
+        rows = session.execute(*query).fetchall()
+    except apsw.SQLError:  # there is no table yet, or it is that of an earlier release
+        KeyTable.load(session, KEPT_ENTRIES)
+        rows = session.execute(*query).fetchall()
+    return rows
 
-    A row has the entry on which its request rested. The one that the request made came later, maybe
-    just now, so the newest of those that are old enough stay.
+
+def store(
+    session: Connection,
+    key: str,
+    newest: int,
+    wanted: bytes,
+    response: bytes,
+    user: str = "",
+    *,
+    tidies: bool = True,
+) -> None:
+    """Record a request that ``find`` has reported as new, in the same transaction.
+
+    ``newest`` is the index of the last entry that changed the database. ``tidies`` adds a step of
+    housekeeping, which is meant to happen once per log entry.
     """
-    session.execute(
-        "INSERT INTO _dqlite_requests(key, entry, sha256, response) VALUES(?, ?, ?, ?)",
-        (key, newest, wanted, response),
-    )
-    session.execute(
-        "DELETE FROM _dqlite_requests WHERE entry < "
-        "(SELECT max(entry) FROM _dqlite_requests WHERE entry < ?)",
-        (newest - KEPT_ENTRIES,),
-    )
+    record = key, newest, wanted, response, user
+    table = None
+    if not _replace_in_place(session, record):
+        table = KeyTable.load(session, KEPT_ENTRIES)
+        table.put(*record)
+    if tidies:
+        (table or KeyTable.load(session, KEPT_ENTRIES)).tidy(newest, KEPT_ENTRIES)
+
+
+def _replace_in_place(session: Connection, record: tuple[str, int, bytes, bytes, str]) -> bool:
+    """Overwrite the client's previous record if it has the same size, which needs no accounting."""
+    key, _, _, response, _ = record
+    if len(response) > key_table.SMALL_RESPONSE_BYTES or not key_table.is_sequenced(key):
+        return False
+    values = *record, *key_table.client_range(key), key_table.SIZE_STEP_BYTES
+    session.execute(_REPLACE_IN_PLACE, values)
+    return bool(session.changes())
+
+
+def adopt(session: Connection) -> None:
+    """Take over the records that a leader of an earlier release has written, if there are any."""
+    if session.execute("SELECT 1 FROM sqlite_schema WHERE name = '_dqlite_requests'").fetchall():
+        KeyTable.load(session, KEPT_ENTRIES)
+
+
+def stored_bytes(session: Connection) -> int:
+    """Return the size of the pages that hold records. They do not count against the quota."""
+    return KeyTable.peek(session)[0].size_bytes

@@ -65,6 +65,7 @@ class Asked:
     work: Work = field(default_factory=lambda: Work(0, SqlLimits().statements_s))
     may_read: bool = True  # whether its client sees rows
     kept_bytes: int | None = None  # of changes, from now on, if it is about that alone
+    user: str = ""  # the owner of its idempotency record; empty if authentication is off
 
 
 @dataclass(slots=True)
@@ -117,6 +118,7 @@ class SqlMachine:
                 )
         if not newest:
             change_log.begin_anew(session)
+        keys.adopt(session)
         self._stamped_schema = schema_token(session)
 
     def see_schema(self, session: Session) -> None:
@@ -142,10 +144,9 @@ class SqlMachine:
         if command.idempotency_key:
             said = pb.ExecuteRequest(statements=command.statements)
             wanted = keys.fingerprint(said.SerializeToString(deterministic=True))
-            known = keys.find(session, command.idempotency_key, self._newest, wanted)
+            known = keys.find(session, command.idempotency_key, self._newest, wanted, asked.user)
             if known is not None:
-                response = pb.ExecuteResponse.FromString(known[1])
-                return Outcome(response, writes=False, repeats=known[0])
+                return _repeated(*known, may_read=asked.may_read)
         self._require_unchanged(command)
         kept_bytes = asked.kept_bytes
         if kept_bytes is None:
@@ -157,8 +158,8 @@ class SqlMachine:
             response_bytes = outcome.response.SerializeToString()
             if len(response_bytes) > keys.RESPONSE_BYTES_MAX:
                 raise refusal(TOO_LARGE, "the result is too large to be kept under a key")
-            key = command.idempotency_key
-            keys.store(session, key, self._newest, wanted, response_bytes)
+            record = command.idempotency_key, self._newest, wanted, response_bytes, asked.user
+            keys.store(session, *record, tidies=not self._written[0])
             outcome.writes = True
         outcome.response.previous_version = self._version()
         written, tables = self._written
@@ -275,6 +276,15 @@ class SqlMachine:
         self._quota_bytes = quota_bytes
 
 
+def _repeated(entry: int, stored: bytes, *, may_read: bool) -> Outcome:
+    """Return the outcome of a request that has run before, with rows only for a reader."""
+    response = pb.ExecuteResponse.FromString(stored)
+    if not may_read:
+        for result in response.results:
+            result.ClearField("rows")
+    return Outcome(response, writes=False, repeats=entry)
+
+
 def defect(error: Exception) -> StatementError:
     """Return SQLITE_INTERNAL, with which a request is refused that met a defect of this program.
 
@@ -291,8 +301,13 @@ def size_bytes(session: Session) -> int:
 
 
 def require_quota(session: Session, quota_bytes: int, before_bytes: int) -> None:
-    """Raise StatementError if the database has outgrown its quota, and is larger than before."""
-    if quota_bytes and size_bytes(session) > max(quota_bytes, before_bytes):
+    """Raise StatementError if the database has outgrown its quota, and is larger than before.
+
+    Idempotency records do not count.
+    """
+    if not quota_bytes or (after_bytes := size_bytes(session)) <= max(quota_bytes, before_bytes):
+        return
+    if after_bytes - keys.stored_bytes(session) > quota_bytes:
         raise refusal(FULL, f"the database may have {quota_bytes} bytes")
 
 

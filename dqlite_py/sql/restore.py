@@ -175,13 +175,14 @@ class Restores:
             await upload.scratch.run(job)
             return pb.RestoreResponse(received_bytes=upload.size_bytes)
         # A refusal here keeps the upload: the caller may authenticate again and repeat the commit.
-        require_write(await self._book.known(), caller, upload.begin.database)
+        state = await self._book.known()
+        require_write(state, caller, upload.begin.database)
         if upload_id not in self._uploads:
             raise NotLeader
         upload.expiry.cancel()
         try:
             upload.verify(request.commit)
-            version = await self._commit(upload)
+            version = await self._commit(upload, keys.owner(state, caller))
         finally:
             self._discard(upload_id)
         return pb.RestoreResponse(version=version, received_bytes=upload.size_bytes)
@@ -204,7 +205,7 @@ class Restores:
             upload.scratch.close()
 
     # --- committing -----------------------------------------------------------------------------
-    async def _commit(self, upload: _Spooled) -> int:
+    async def _commit(self, upload: _Spooled, user: str) -> int:
         """Replace the database with the upload; return the new version."""
         limit_s = self._limits.statements_s + upload.size_bytes / _SLOWEST_BYTES_PER_S
         work = upload.work = Work(0, limit_s)
@@ -217,7 +218,7 @@ class Restores:
         size_bytes = await upload.scratch.run(prepare)
         await self._require_space(size_bytes, copies=COPIES_ON_MEMBER)
         held = await self._hold(upload.begin.database)
-        last = partial(_replacement, upload, image, held, work)
+        last = partial(_replacement, upload, user, image, held, work)
         try:
             outcome = await held.replace(lambda session: _contained(partial(last, session)))
         except TransactionEnded:
@@ -282,24 +283,25 @@ def _mib(size_bytes: float) -> str:
 
 
 def _replacement(
-    upload: _Spooled, image: Image, held: Transaction, work: Work, session: Session
+    upload: _Spooled, user: str, image: Image, held: Transaction, work: Work, session: Session
 ) -> tuple[Outcome, Replacement | None]:
     """(writer) Return the outcome and the new pages; no pages if the restore is a repetition."""
     database, key = held.database, upload.begin.idempotency_key
     newest = database.newest_frames
     if key:
         fingerprint = upload.digest.digest()
-        if (known := keys.find(session, key, newest, fingerprint)) is not None:
+        if (known := keys.find(session, key, newest, fingerprint, user)) is not None:
             return Outcome(pb.ExecuteResponse(), writes=False, repeats=known[0]), None
-        keys.store(session, key, newest, fingerprint, b"")
+        keys.store(session, key, newest, fingerprint, b"", user)
     if upload.begin.HasField("expected_version") and upload.begin.expected_version != 2 * newest:
         raise refused(BUSY_SNAPSHOT, "the database has changed since it was read")
     work.begin()
     if work.stopped or _page_size(session) != upload.page_size:
         raise refused(ERROR, "the restore was cancelled, or the database was created again")
     size_bytes = image.take_over_state(session)
-    if database.quota_bytes and size_bytes > max(database.quota_bytes, database.size_bytes):
-        sizes = f"it needs {size_bytes} bytes, and the database may have {database.quota_bytes}"
+    own_bytes = size_bytes - keys.stored_bytes(session)
+    if 0 < database.quota_bytes < own_bytes and size_bytes > database.size_bytes:
+        sizes = f"it needs {own_bytes} bytes, and the database may have {database.quota_bytes}"
         raise refused(FULL, f"{sizes}; raise the quota first")
     if size_bytes > held.max_replacement_bytes:
         sizes = f"it needs {_mib(size_bytes)}, and the limit is {_mib(held.max_replacement_bytes)}"

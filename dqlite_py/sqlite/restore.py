@@ -205,12 +205,14 @@ class Image:
         with self._connect(PREPARED) as target:
             with refusing():
                 target.execute("BEGIN")
-                for _, _, sql in objects:
+                for sql in (sql for kind, _, sql in objects if kind != "trigger"):
                     target.execute(sql)
             for kind, name, _ in objects:
                 if kind == "table":
                     _copy_rows(session, target, name)
             with refusing():
+                for sql in (sql for kind, _, sql in objects if kind == "trigger"):
+                    target.execute(sql)  # only now: it must not fire for the copied rows
                 if old_log is not None and (log := Guard.of(target).log_of(target)) is not None:
                     log.write_restore(old_log)
                 target.execute("COMMIT")

@@ -1,0 +1,343 @@
+"""The hidden table of idempotency records: its schema, its size limits, and eviction.
+
+Servers of earlier releases read and write the same table, so it keeps their columns, and a trigger
+applies the rules that they do not know. All accounting is in one row of the table, so it is rolled
+back, replicated and restored together with the records. See "Idempotency keys" in DESIGN.md.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from dataclasses import field
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import apsw
+import msgpack
+
+from dqlite_py.records import dataclass
+
+Connection: TypeAlias = Any  # of apsw, whose rows have any type
+
+MAX_RECORD_BYTES: Final = 16 << 20  # of all records, with their small responses
+MAX_RESPONSE_BYTES: Final = 8 << 20  # of all other responses
+SMALL_RESPONSE_BYTES: Final = 256
+SIZE_STEP_BYTES: Final = 64  # small responses are counted in multiples of this
+SEQUENCE_DIGITS: Final = 16
+EVICTED: Final = b"evicted"  # replaces the fingerprint when a response is evicted
+
+_LARGE_RESPONSE_BYTES: Final = 16 << 10
+_RECORD_OVERHEAD_BYTES: Final = 56  # the fingerprint, the entry and the headers of two cells
+_MAX_COMMIT_KEY_CHARACTERS: Final = 80  # the drivers' keys are shorter
+# One step of housekeeping stays well below 4 MiB of pages: after a larger transaction, a cluster
+# can no longer go back to the first release.
+_STEP_RECORDS: Final = 200
+_STEP_PAGES: Final = 288
+_SEQUENCED: Final = re.compile(r"[^:]*:seq:")
+
+# Two rows are not records. "floor" has the floor of all keys as its entry, because earlier releases
+# take the lowest entry for that. "state" has an entry that they never expire, the highest floor in
+# its column sha256 for the trigger, and no owner after one of them has written.
+_SCHEMA: Final = """
+    CREATE TABLE IF NOT EXISTS _dqlite_requests(key TEXT PRIMARY KEY, entry INTEGER NOT NULL,
+        sha256 BLOB NOT NULL, response BLOB NOT NULL, owner TEXT) WITHOUT ROWID;
+    CREATE INDEX IF NOT EXISTS _dqlite_requests_by_entry ON _dqlite_requests(entry)"""
+_GUARD: Final = """
+    CREATE TRIGGER IF NOT EXISTS _dqlite_requests_guard BEFORE INSERT ON _dqlite_requests
+    WHEN NEW.owner IS NULL BEGIN
+        SELECT RAISE(ABORT, 'the idempotency key is too old')
+        WHERE coalesce(
+            (SELECT max(key) > NEW.key FROM _dqlite_requests
+                WHERE substr(NEW.key, instr(NEW.key, ':'), 5) = ':seq:'
+                AND key > substr(NEW.key, 1, length(NEW.key) - 16)
+                AND key < substr(NEW.key, 1, length(NEW.key) - 16) || '~'),
+            (SELECT CAST(NEW.key AS INTEGER) / 2 < sha256 FROM _dqlite_requests
+                WHERE key = 'state'));
+        UPDATE _dqlite_requests SET owner = NULL WHERE key = 'state';
+    END"""
+_STATE: Final = "SELECT response, owner FROM _dqlite_requests WHERE key = 'state'"
+_RECORDS: Final = """SELECT key, entry, length(sha256), length(response), coalesce(owner, '')
+    FROM _dqlite_requests WHERE +key NOT IN ('floor', 'state') """
+_EXPIRED: Final = """AND entry < (SELECT max(entry) FROM _dqlite_requests WHERE entry < ?)
+    ORDER BY entry, key LIMIT ?"""
+_PAGES: Final = """SELECT sum(pageno) FROM dbstat WHERE aggregate = TRUE
+    AND name IN ('_dqlite_requests', '_dqlite_requests_by_entry')"""
+
+
+def is_sequenced(key: str) -> bool:
+    """Return whether a key is marked as naming a client and a sequence number."""
+    return _SEQUENCED.match(key) is not None
+
+
+def client_range(key: str) -> tuple[str, str]:
+    """Return the exclusive bounds of all keys of the client that made a sequenced key."""
+    prefix = key[:-SEQUENCE_DIGITS]
+    return prefix, prefix + "~"
+
+
+class PoolId(NamedTuple):
+    """Identifies records or responses that are counted and evicted together."""
+
+    content: str  # "records", "responses" or "large responses"
+    sequenced: bool
+    owner: str
+
+
+class Record(NamedTuple):
+    """The properties of a row that determine its size and its pools."""
+
+    key: str
+    entry: int  # the last entry that had changed the database when the request ran
+    fingerprint_bytes: int  # 0 for the commit of an interactive transaction
+    response_bytes: int
+    owner: str  # the user; empty if it is unknown or authentication was off
+
+    def sizes(self) -> dict[PoolId, int]:
+        """Return how many bytes the record adds to which pools.
+
+        A commit belongs to no pool and is never evicted, because a leader of an earlier release
+        would report it as not committed. A log entry holds one commit, so expiry bounds them.
+        """
+        if not self.fingerprint_bytes and len(self.key) <= _MAX_COMMIT_KEY_CHARACTERS:
+            return {}
+        sequenced = is_sequenced(self.key)
+        # The index has a second copy of the key.
+        size_bytes = 2 * len(self.key.encode()) + len(self.owner.encode()) + _RECORD_OVERHEAD_BYTES
+        records = PoolId("records", sequenced, self.owner)
+        if self.response_bytes <= SMALL_RESPONSE_BYTES:
+            steps = -(-self.response_bytes // SIZE_STEP_BYTES)
+            return {records: size_bytes + steps * SIZE_STEP_BYTES}
+        content = "large responses" if self.response_bytes > _LARGE_RESPONSE_BYTES else "responses"
+        return {records: size_bytes, PoolId(content, sequenced, self.owner): self.response_bytes}
+
+
+@dataclass(slots=True)
+class _Pool:
+    size_bytes: int = 0
+    floor: int = 0  # one more than the highest entry that was evicted from the pool
+
+
+@dataclass(slots=True)
+class KeyTable:
+    """The table as one transaction on the writer sees it. Valid for one request."""
+
+    session: Connection
+    floor: int = 0  # records with a lower entry may have expired
+    size_bytes: int = 0  # of the pages of the table and its index
+    freed_pages: int = 0  # that records have left, and that are still part of the file
+    next_expiry: int = 0  # the entry from which to look for expired records again
+    pools: dict[PoolId, _Pool] = field(default_factory=dict)
+
+    # --- loading and saving ---------------------------------------------------------------------
+    @classmethod
+    def peek(cls, session: Connection) -> tuple[KeyTable, bool]:
+        """Return the saved accounting, and whether it is up to date. Writes nothing."""
+        try:
+            rows = session.execute(_STATE).fetchall()
+        except apsw.SQLError:  # there is no table yet, or it is that of an earlier release
+            rows = []
+        if not rows:
+            return cls(session), False
+        ((packed, owner),) = rows
+        floor, size_bytes, freed_pages, next_expiry, saved = msgpack.unpackb(packed)
+        pools = {PoolId(*pool[:3]): _Pool(*pool[3:]) for pool in saved}
+        return cls(session, floor, size_bytes, freed_pages, next_expiry, pools), owner is not None
+
+    @classmethod
+    def load(cls, session: Connection, kept_entries: int) -> KeyTable:
+        """Return the table; create it, or adopt what an earlier release has written, if needed."""
+        table, is_current = cls.peek(session)
+        if not is_current:
+            table.adopt(kept_entries)
+        return table
+
+    def adopt(self, kept_entries: int) -> None:
+        """Complete the schema, and count all records."""
+        self.session.execute(_SCHEMA)
+        columns = self.session.execute("PRAGMA table_info(_dqlite_requests)").fetchall()
+        if "owner" not in (column[1] for column in columns):
+            self.session.execute("ALTER TABLE _dqlite_requests ADD COLUMN owner TEXT")
+        self.session.execute(_GUARD)
+        self._recount(kept_entries)
+
+    def _recount(self, kept_entries: int) -> None:
+        query = "SELECT min(entry), max(entry) FROM _dqlite_requests WHERE key <> 'state'"
+        ((oldest, newest),) = self.session.execute(query).fetchall()
+        # An earlier release expires records without saving a floor, but retains one that is as old.
+        has_expired = oldest is not None and oldest < newest - kept_entries
+        self._raise_floor(oldest if has_expired else 0)
+        for pool in self.pools.values():
+            pool.size_bytes = 0
+        for row in self.session.execute(_RECORDS):
+            self._count(Record(*row), 1)
+        self._measure()
+        self._save()
+
+    def _save(self) -> None:
+        pools = [
+            (*name, pool.size_bytes, pool.floor)
+            for name, pool in self.pools.items()
+            if pool.size_bytes or pool.floor > self.floor
+        ]
+        packed = msgpack.packb(
+            (self.floor, self.size_bytes, self.freed_pages, self.next_expiry, pools)
+        )
+        values = self.floor_for(None, ""), packed
+        self.session.execute(
+            "INSERT INTO _dqlite_requests VALUES('state', 1 << 62, ?1, ?2, '') "
+            "ON CONFLICT DO UPDATE SET sha256 = ?1, response = ?2, owner = ''",
+            values,
+        )
+
+    def _raise_floor(self, floor: int) -> None:
+        self.floor = max(self.floor, floor)
+        replace = "REPLACE INTO _dqlite_requests VALUES('floor', ?, x'', x'', '')"
+        self.session.execute(replace, (self.floor,))
+
+    def floor_for(self, sequenced: bool | None, user: str) -> int:
+        """Return the entry below which a record for such a key of ``user`` may be gone.
+
+        ``sequenced`` None stands for both kinds of keys, and an empty ``user`` for all users.
+        """
+        floor = self.floor
+        for name, pool in self.pools.items():
+            is_own = not user or name.owner in (user, "")
+            if is_own and name.content == "records" and sequenced in (None, name.sequenced):
+                floor = max(floor, pool.floor)
+        return floor
+
+    # --- adding a record ------------------------------------------------------------------------
+    def put(self, key: str, entry: int, fingerprint: bytes, response: bytes, owner: str) -> None:
+        """Add a record in place of its client's previous one, and evict as much as it adds."""
+        pages_before = self._used_pages()
+        if is_sequenced(key):
+            newest = _RECORDS + "AND key > ? AND key < ? ORDER BY key DESC LIMIT 1"
+            for row in self.session.execute(newest, client_range(key)).fetchall():
+                self._delete(Record(*row))
+        row = key, entry, fingerprint, response, owner
+        self.session.execute("INSERT INTO _dqlite_requests VALUES(?, ?, ?, ?, ?)", row)
+        record = Record(key, entry, len(fingerprint), len(response), owner)
+        self._count(record, 1)
+        for name, size_bytes in record.sizes().items():
+            self._evict(records=name.content == "records", max_bytes=size_bytes, spared=key)
+        if self._account_pages(pages_before) < 0:
+            self._shrink_file()
+        self._save()
+
+    def _count(self, record: Record, sign: int) -> None:
+        for name, size_bytes in record.sizes().items():
+            self.pools.setdefault(name, _Pool()).size_bytes += sign * size_bytes
+
+    def _delete(self, record: Record) -> None:
+        self.session.execute("DELETE FROM _dqlite_requests WHERE key = ?", (record.key,))
+        self._count(record, -1)
+
+    # --- housekeeping ---------------------------------------------------------------------------
+    def tidy(self, newest: int, kept_entries: int) -> None:
+        """Do one bounded step of the expiry, eviction and shrinking that is due, if any."""
+        expires = newest >= self.next_expiry
+        is_over = self._excess_bytes(records=True) > 0 or self._excess_bytes(records=False) > 0
+        if not (expires or is_over or self.freed_pages):
+            return
+        pages_before = self._used_pages()
+        has_expired_all = expires and self._expire(newest - kept_entries)
+        for records in (False, True):
+            self._evict(records=records, max_records=_STEP_RECORDS)
+        self._account_pages(pages_before)
+        if has_expired_all:
+            self.next_expiry = newest + kept_entries // 10
+            self._measure()  # replacing a record in place can split or merge a page unnoticed
+        self._shrink_file()
+        self._save()
+
+    def _expire(self, before: int) -> bool:
+        """Delete some of the records older than an entry; return whether none is left.
+
+        The newest of them stay: their own entry came later, possibly just now.
+        """
+        rows = self.session.execute(_RECORDS + _EXPIRED, (before, _STEP_RECORDS))
+        expired = [Record(*row) for row in rows]
+        for record in expired:
+            self._delete(record)
+        if expired:
+            self._raise_floor(expired[-1].entry + 1)
+        return len(expired) < _STEP_RECORDS
+
+    # --- eviction -------------------------------------------------------------------------------
+    def _sizes(self, *, records: bool) -> dict[PoolId, int]:
+        """Return the sizes of the pools of records, or else those of the pools of responses."""
+        pools = self.pools.items()
+        return {name: p.size_bytes for name, p in pools if (name.content == "records") == records}
+
+    def _excess_bytes(self, *, records: bool) -> int:
+        limit_bytes = MAX_RECORD_BYTES if records else MAX_RESPONSE_BYTES
+        return sum(self._sizes(records=records).values()) - limit_bytes
+
+    def _evict(
+        self, *, records: bool, max_bytes: int = 1 << 62, max_records: int = -1, spared: str = ""
+    ) -> None:
+        """While a limit is exceeded, evict the oldest record or response of the largest pool."""
+        while max_bytes > 0 and max_records != 0 and self._excess_bytes(records=records) > 0:
+            sizes = self._sizes(records=records)
+            name = max(sizes, key=sizes.__getitem__)
+            victim = self._oldest(name, spared)
+            if victim is None:
+                return
+            self.pools[name].floor = max(self.pools[name].floor, victim.entry + 1)
+            if records:
+                self._delete(victim)
+            else:
+                self._drop_response(victim)
+            max_bytes -= victim.sizes()[name]
+            max_records -= 1
+
+    def _oldest(self, name: PoolId, spared: str) -> Record | None:
+        query = _RECORDS + "AND entry >= ? AND +key <> ? ORDER BY entry, key"
+        with closing(self.session.execute(query, (self.pools[name].floor - 1, spared))) as rows:
+            for record in map(Record._make, rows):
+                if name in record.sizes() and not self._hides_another(name, record):
+                    return record
+        return None
+
+    def _hides_another(self, name: PoolId, record: Record) -> bool:
+        """Return whether deleting a record would make an older one its client's newest.
+
+        An earlier release adds a row for each request of a client. Such rows expire in order.
+        """
+        if not (name.sequenced and name.content == "records"):
+            return False
+        query = "SELECT 1 FROM _dqlite_requests WHERE key > ? AND key < ? LIMIT 1"
+        bounds = client_range(record.key)[0], record.key
+        return bool(self.session.execute(query, bounds).fetchall())
+
+    def _drop_response(self, record: Record) -> None:
+        update = "UPDATE _dqlite_requests SET sha256 = ?, response = x'' WHERE key = ?"
+        self.session.execute(update, (EVICTED, record.key))
+        self._count(record, -1)
+        self._count(record._replace(response_bytes=0), 1)
+
+    # --- pages ----------------------------------------------------------------------------------
+    def _number(self, query: str) -> int:
+        ((number,),) = self.session.execute(query).fetchall()
+        return int(number)
+
+    def _used_pages(self) -> int:
+        return self._number("PRAGMA page_count") - self._number("PRAGMA freelist_count")
+
+    def _measure(self) -> None:
+        self.size_bytes = self._number(_PAGES) * self._number("PRAGMA page_size")
+
+    def _account_pages(self, pages_before: int) -> int:
+        """Attribute the change in used pages to the table, and return it."""
+        added_pages = self._used_pages() - pages_before
+        if added_pages:
+            self.size_bytes += added_pages * self._number("PRAGMA page_size")
+            self.freed_pages = max(0, self.freed_pages - added_pages)
+        return added_pages
+
+    def _shrink_file(self) -> None:
+        """Remove freed pages from the file; otherwise they would count against the quota."""
+        self.freed_pages = min(self.freed_pages, self._number("PRAGMA freelist_count"))
+        if pages := min(self.freed_pages, _STEP_PAGES):
+            self.session.execute(f"PRAGMA incremental_vacuum({pages})").fetchall()
+            self.freed_pages -= pages
