@@ -11,7 +11,7 @@ JEPSEN := $(VENV)/.jepsen-installed
 BENCH := $(VENV)/.bench-installed
 LIBRARIES := $(VENV)/.libraries-installed
 
-.PHONY: help venv demo check test lowest release-check lint transcripts sim alchemy django kubernetes jepsen proto bench bench-sql profile diff dist clean
+.PHONY: help venv demo check test lowest release-check lint transcripts sim alchemy django kubernetes jepsen proto pins bench bench-sql profile diff dist clean
 
 help:
 	@echo "make demo           three servers on this machine, a guided tour (installs what it needs)"
@@ -31,6 +31,7 @@ help:
 	@echo "make bench-sql      SQL beside plain sqlite3, two minutes"
 	@echo "make profile        where the leader's processor time goes"
 	@echo "make proto          generate dqlite_py/pb again after a change in proto/"
+	@echo "make pins           pin the dependencies of installations by hash; PINS=--upgrade takes the newest"
 	@echo "make dist           the program with its Python in one file; MACHINE=aarch64 or armv7l for Arm"
 	@echo "make venv           .venv with everything for development"
 
@@ -94,6 +95,10 @@ lowest: $(RUNTIME)
 	$(BIN)/uv pip install --quiet --python $(LOWEST) --constraint $(LOWEST)/versions.txt \
 		alembic grpclib hpack hypothesis pip pytest pytest-timeout
 	$(LOWEST)/bin/python -m pytest $(LOWEST_TESTS)
+
+pins: $(RUNTIME)
+	$(PIP) uv
+	$(BIN)/python deploy/pin_requirements.py $(PINS)
 
 # Three judges, each an hour or less; it prints what it misses.
 release-check: $(DEV)

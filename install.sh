@@ -42,6 +42,7 @@ All other flags are those of 'dqlite-py server'. Variables take their place as k
 DQLITE_PY_SERVER, DQLITE_PY_TOKEN, DQLITE_PY_TOKEN_FILE, INSTALL_DQLITE_PY_EXEC (flags),
 INSTALL_DQLITE_PY_SOURCE, INSTALL_DQLITE_PY_PYTHON, INSTALL_DQLITE_PY_BIN_DIR,
 INSTALL_DQLITE_PY_SYSTEMD_DIR, and INSTALL_DQLITE_PY_SKIP_ENABLE or _SKIP_START as 'true'.
+INSTALL_DQLITE_PY_UNPINNED=true lets pip choose the dependencies, without checking their hashes.
 If the settings name a bucket, the AWS_ variables of this shell are stored for the service.
 END
 }
@@ -379,7 +380,7 @@ has_systemd() { command -v systemctl >/dev/null 2>&1; }
 # --- what is done -----------------------------------------------------------------------------
 
 install_program() {
-    if [ -n "$installed" ]; then return; fi
+    if [ -n "$installed" ]; then find_pins && return; fi
     say "Installing $source in $program"
     if has_python; then
         if [ -n "$dry_run" ]; then unpack; fi # else it is, by `check_words`
@@ -387,44 +388,100 @@ install_program() {
         run mv "$program.new" "$program"
         return
     fi
-    if "$program/bin/python" -I -c 'import dqlite_py, pip' 2>/dev/null; then
-        # Anew, whatever its version is; then what it needs, if that is not there yet.
-        run "$program/bin/python" -I -m pip install --quiet --disable-pip-version-check \
-            --force-reinstall --no-deps "$package"
-        if "$program/bin/python" -I -m pip check >/dev/null 2>&1; then return; fi
-    else
+    if ! "$program/bin/python" -I -c 'import dqlite_py, pip' 2>/dev/null; then
         run "$python" -I -m venv --clear "$program"
     fi
-    run "$program/bin/python" -I -m pip install --quiet --disable-pip-version-check "$package"
+    find_pins
+    if [ -n "$pins" ]; then
+        # The dependencies come first, so that a refused download leaves the program as it was.
+        install_pinned runtime || fail "pip could not install the pinned dependencies; $unpinned"
+        if [ -d "$source" ] || [ "${remote#git+}" != "$remote" ]; then
+            install_pinned build --target "$work/tools" ||
+                fail "pip could not install the pinned build tools; $unpinned"
+        fi
+        run env PYTHONPATH="$work/tools" "$program/bin/python" -I -m pip install --quiet \
+            --disable-pip-version-check --force-reinstall --no-deps --no-build-isolation "$package"
+    else
+        pip_install --force-reinstall --no-deps "$package"
+        if [ -n "$dry_run" ] || ! "$program/bin/python" -I -m pip check >/dev/null 2>&1; then
+            pip_install "$package"
+        fi
+    fi
+}
+
+pip_install() { run "$program/bin/python" -I -m pip install --quiet --disable-pip-version-check "$@"; }
+
+# Install the group $1 of dqlite_py/requirements. Further arguments go to pip.
+install_pinned() {
+    group=$1 && shift
+    pip_install "$@" --require-hashes --requirement "$pins/$group.txt"
+}
+
+# Set `pins` to the directory with the versions and hashes of the dependencies, or to nothing.
+find_pins() {
+    unpinned='if they do not exist for this machine, set INSTALL_DQLITE_PY_UNPINNED=true'
+    if [ "${INSTALL_DQLITE_PY_UNPINNED-}" = true ]; then return; fi
+    files=$source
+    if [ -n "$dry_run" ] && [ ! -d "$source" ]; then
+        pins=SOURCE/dqlite_py/requirements && return
+    elif [ -n "$installed" ]; then
+        files=$("$program/bin/python" -I -c 'import dqlite_py as p; print(p.__path__[0] + "/..")')
+    elif [ -z "$dry_run" ]; then
+        work=$(mktemp -d)
+        trap 'rm -rf "$work"' EXIT
+        if [ -n "$remote" ]; then fetch "$work" && files=$work/checkout; fi
+        [ -e "$files" ] || fail "cannot download $source; check the URL and your access to it"
+        if [ -f "$files" ]; then
+            # If this is not a wheel, pip will either build it or say what is wrong with it.
+            "$python" -I -m zipfile -e "$files" "$work/wheel" 2>/dev/null || true
+            files=$work/wheel
+        fi
+    fi
+    pins=$files/dqlite_py/requirements
+    if [ -d "$pins" ]; then return; fi
+    warn "the source has no pinned dependencies; pip chooses them without checking hashes"
+    pins=''
+}
+
+# Install the extra $1, whose bounds in pyproject.toml are $2. Further arguments go to pip.
+pip_install_extra() {
+    extra=$1 bounds=$2 && shift 2
+    if [ -n "$pins" ]; then install_pinned "$extra" "$@"; else pip_install "$@" "$bounds"; fi
+}
+
+# Whether the module $1 needs no installation. An upgrade brings pinned extras up to date, but it
+# changes no package in a virtual environment that the operator made.
+is_current() {
+    if [ -n "$pins" ] && [ -z "$installed" ]; then return 1; fi
+    "$program/bin/python" -I -c "import $1" 2>/dev/null
 }
 
 # SQL's REGEXP needs a library that Alpine and 32-bit machines can not have.
 install_regexp() {
-    if "$program/bin/python" -I -c 'import re2' 2>/dev/null; then return; fi
-    run "$program/bin/python" -I -m pip install --quiet --disable-pip-version-check \
-        --only-binary google-re2 google-re2 2>/dev/null ||
-        say "There is no package google-re2 for this machine: SQL has no REGEXP on it"
+    if is_current re2; then return; fi
+    pip_install_extra regexp google-re2 --only-binary google-re2 2>/dev/null ||
+        say "pip could not install google-re2 on this machine; without it, SQL has no REGEXP"
 }
 
 uses_bucket() { configured 'snapshot-dir|snapshot-mirror|restore' | grep -q -i '^s3://'; }
 
-# Install the packages of the extras that the settings need. The bounds are those of pyproject.toml.
+# Install the packages of the extras that the settings need.
 install_extras() {
-    if uses_bucket; then install_extra boto3 'boto3>=1.36' 'backups in a bucket'; fi
+    if uses_bucket; then install_extra boto3 'boto3>=1.36' 'backups in a bucket' s3; fi
     if [ -n "$(configured 'snapshot-recipients|restore-identity')" ]; then
-        install_extra pyrage 'pyrage>=1.2.3' 'encrypted backups'
+        install_extra pyrage 'pyrage>=1.2.3' 'encrypted backups' encryption
     fi
 }
 
-# Install the requirement $2 unless the module $1 is there; $3 says what it is for.
+# Install the extra $4, which has the module $1 and the requirement $2; $3 says what it is for.
 install_extra() {
     if [ -n "$dry_run" ] && has_python; then return; fi
-    if "$program/bin/python" -I -c "import $1" 2>/dev/null; then return; fi
+    if is_current "$1"; then return; fi
     if [ -e "$program/lib/interpreter" ]; then
         fail "$3 need the package $1, which the single-file build for this machine does not" \
             "include; install from a checkout, or remove the setting"
     fi
-    run "$program/bin/python" -I -m pip install --quiet --disable-pip-version-check "$2" ||
+    pip_install_extra "$4" "$2" ||
         fail "$3 need the package $1, and pip could not install it in $program; the service's" \
             "settings were not changed"
 }
@@ -978,7 +1035,7 @@ tell_what_next() {
 
 newline='
 '
-dry_run='' flags='' host='' is_upgrade='' package='' remote='' signs=''
+dry_run='' flags='' host='' is_upgrade='' package='' pins='' remote='' signs='' work=SCRATCH
 source=${INSTALL_DQLITE_PY_SOURCE-}
 token=${DQLITE_PY_TOKEN-}
 token_file=${DQLITE_PY_TOKEN_FILE-}

@@ -9,14 +9,15 @@ here=$(dirname "$0")
 say() { echo "$*" >&2; }
 fail() { say "$*" && exit 1; }
 
-extras=speed,regexp,s3,encryption debian="python3 libstdc++6" missing=
+groups='runtime regexp s3 encryption' debian="python3 libstdc++6" missing=
 case $machine in
     x86_64 | amd64) machine=x86_64 architecture=amd64 loader=ld-linux-x86-64.so.2 ;;
     aarch64 | arm64) machine=aarch64 architecture=arm64 loader=ld-linux-aarch64.so.1 ;;
     armv7*)
-        machine=armv7l architecture=armhf loader=ld-linux-armhf.so.3 extras=s3
-        # PyPI has no binaries of these for it. Debian has; and one goes without.
-        missing='cffi lz4 msgpack pycparser pyyaml google-crc32c'
+        machine=armv7l architecture=armhf loader=ld-linux-armhf.so.3 groups='runtime s3'
+        # PyPI has no wheels of these for it. Debian has the first five, google-crc32c is built as
+        # pure Python, and the last two are optional.
+        missing='cffi|lz4|msgpack|pycparser|pyyaml|google-crc32c|deflate|uvloop'
         debian="$debian python3-cffi-backend python3-lz4 python3-msgpack python3-yaml"
         ;;
     *) fail "there are files for x86_64, aarch64 and armv7l; install.sh makes a server of a $machine" ;;
@@ -68,21 +69,25 @@ cp -r "$scratch/system/usr/lib/python$version" "$scratch/system/usr/lib/python3"
 say "2/4: the program and its packages"
 packages=$root/lib/python3/dist-packages
 pip() { "$python" -m pip --quiet --disable-pip-version-check "$@"; }
-pip wheel --no-deps --wheel-dir "$scratch" .
+# Print the pinned requirements, one a line, each with its hashes.
+pins() {
+    for group in $groups; do cat "dqlite_py/requirements/$group.txt"; done |
+        sed -e ':join' -e '/\\$/ { N; s/\\\n *//; b join' -e '}'
+}
+sh deploy/wheel.sh "$python" "$scratch"
 if [ -n "$missing" ]; then
-    CRC32C_PURE_PYTHON=1 pip wheel --no-deps --no-binary google-crc32c --wheel-dir "$scratch" google-crc32c
+    pins | grep '^google-crc32c==' >"$scratch/source"
+    CRC32C_PURE_PYTHON=1 sh deploy/wheel.sh "$python" "$scratch" --no-binary google-crc32c \
+        --require-hashes --requirement "$scratch/source"
 fi
-pip install --dry-run --ignore-installed --report "$scratch/report" "$(ls "$scratch"/dqlite_py-*.whl)[$extras]"
-"$python" - "$scratch/report" "dqlite_py $missing" >"$scratch/names" <<'END'
-import json, sys
-for one in json.load(open(sys.argv[1]))["install"]:
-    if one["metadata"]["name"].lower() not in sys.argv[2].split():
-        print("{name}=={version}".format_map(one["metadata"]))
-END
+pins | grep -v -E "^($missing)==" >"$scratch/pins"
 set -- --platform "linux_$machine" --platform "manylinux2014_$machine"
 for glibc in 5 12 17 24 26 27 28 31 34; do set -- "$@" --platform "manylinux_2_${glibc}_$machine"; done
-pip install --target "$packages" --no-deps --only-binary :all: --python-version "$version" \
-    --implementation cp "$@" --requirement "$scratch/names" "$scratch"/*.whl
+set -- --target "$packages" --no-deps --only-binary :all: --python-version "$version" \
+    --implementation cp "$@"
+pip install "$@" --require-hashes --requirement "$scratch/pins"
+rm -rf "${packages:?}/bin"
+pip install "$@" "$scratch"/*.whl
 
 say "3/4: packing, which takes minutes on a busy machine"
 # What no command uses: other services of Amazon's, windows, compilers, the tests of Python itself.

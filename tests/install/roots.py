@@ -82,17 +82,18 @@ def wheels() -> Path:
 
     The machines cannot reach a registry. Raises NotBuilt if this one cannot either.
     """
-    about = (REPOSITORY / "pyproject.toml").read_bytes()
-    return _downloaded(about, f"{REPOSITORY}[speed,s3,encryption]", "hatchling")
+    return _downloaded("build", "runtime", "s3", "encryption")
 
 
 def build_tools() -> Path:
     """Return a directory with the packages that build a wheel of this project; raises NotBuilt."""
-    return _downloaded(b"hatchling", "hatchling")
+    return _downloaded("build")
 
 
-def _downloaded(key: bytes, *what: str) -> Path:
-    about = key + sys.version.encode()
+def _downloaded(*groups: str) -> Path:
+    pins = [REPOSITORY / "dqlite_py" / "requirements" / f"{group}.txt" for group in groups]
+    what = [f"--requirement={path}" for path in pins]
+    about = b"".join(path.read_bytes() for path in pins) + sys.version.encode()
     place = cache() / f"wheels-{hashlib.sha256(about).hexdigest()[:16]}"
     if place.exists():
         return place
@@ -109,8 +110,6 @@ def _downloaded(key: bytes, *what: str) -> Path:
         )
         if done.returncode:
             raise NotBuilt(f"packages are not to be had from their registry: {done.stderr[-200:]}")
-        for own in Path(scratch).glob("dqlite_py-*"):
-            own.unlink()
         with suppress(OSError):  # another test run has made it meanwhile
             Path(scratch).rename(place)
     finally:

@@ -8,7 +8,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import tomllib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -65,6 +64,7 @@ def command(*words: str, **variables: str) -> list[str]:
     [
         ".ci/run",
         ".ci/tools",
+        "deploy/wheel.sh",
         "install.sh",
         "onefile/build.sh",
         "onefile/dqlite-py.sh",
@@ -166,8 +166,6 @@ def test_a_newer_python_is_found_beside_an_old_python3(tmp_path: Path) -> None:
 def test_the_extras_that_the_settings_need_are_installed(
     setting: str, extra: str, in_file: bool, tmp_path: Path
 ) -> None:
-    project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
-    (requirement,) = project["optional-dependencies"][extra]
     (tmp_path / "settings.yaml").write_text(f"snapshot-schedule: '@daily'\n{setting}\n")
     words = [*FIRST, "--snapshot-schedule=@daily", f"--{setting.replace(': ', '=')}"]
     python = tmp_path / "python"  # one that has YAML, as the installed program will
@@ -178,7 +176,7 @@ def test_the_extras_that_the_settings_need_are_installed(
         INSTALL_DQLITE_PY_PYTHON=str(python),
         AWS_SECRET_ACCESS_KEY="open-sesame",
     )
-    assert re.search(rf"pip install .* {requirement}\n", done.stdout), done
+    assert re.search(rf"pip install .* --require-hashes .*/{extra}.txt\n", done.stdout), done
     assert ("+ store AWS_SECRET_ACCESS_KEY in" in done.stdout) == (extra == "s3")
     assert "open-sesame" not in done.stdout
 
