@@ -130,17 +130,19 @@ def _fill(statement: pb.Statement, said: Any) -> None:
 
 def _in_order(sql: str, positional: list[Any], named: Mapping[str, Any]) -> list[Any]:
     """Merge named and positional values into the order of the placeholders of ``sql``."""
-    names = [name for part in lexer.split(sql) for name in rqlite_steps.placeholders(part)]
-    wanted = sum(name not in named for name in names)
-    if wanted != len(positional):
+    count = 0
+    by_position: dict[int, Any] = {}
+    for part in lexer.split(sql):
+        in_part, names = rqlite_steps.placeholders(part)
+        by_position |= {count + at: named[name] for at, name in names.items() if name in named}
+        count += in_part
+    if (wanted := count - len(by_position)) != len(positional):
         raise _bad(
             f"a statement has {wanted} placeholders without a named value, "
             f"but {len(positional)} positional values"
         )
     remaining = iter(positional)
-    return [
-        named[name] if name is not None and name in named else next(remaining) for name in names
-    ]
+    return [by_position[at] if at in by_position else next(remaining) for at in range(count)]
 
 
 def _put(message: pb.Value, value: Any) -> None:

@@ -45,24 +45,23 @@ def statement_error(message: str, code: int = ERROR) -> pb.StatementError:
     return pb.StatementError(code=code, message=message, offset=-1)
 
 
-def placeholders(sql: str) -> list[str | None]:
-    """Return a statement's parameters in the order in which SQLite numbers them.
+def placeholders(sql: str) -> tuple[int, dict[int, str]]:
+    """Return the number of a statement's parameters, and the named ones by position.
 
-    A named one appears as its name without the first character, any other as None.
+    Positions start at 0, in SQLite's order. A name lacks its first character.
     """
-    names: list[str | None] = []
-    seen: set[str] = set()
+    count = 0
+    positions: dict[str, int] = {}
     for token in TOKEN.finditer(sql):
         text = token.group()
         if text == "?":
-            names.append(None)
+            count += 1
         elif token.lastgroup == "numbered":
-            number = int(text[1:].lstrip("0")[:6] or 0)
-            names.extend([None] * (min(number, _VARIABLES_MAX) - len(names)))
-        elif token.lastgroup == "named" and text not in seen:
-            seen.add(text)
-            names.append(text[1:])
-    return names
+            count = max(count, min(int(text[1:].lstrip("0")[:6] or 0), _VARIABLES_MAX))
+        elif token.lastgroup == "named" and text not in positions:
+            positions[text] = count
+            count += 1
+    return count, {position: text[1:] for text, position in positions.items()}
 
 
 def is_script(strings: Iterable[pb.Statement]) -> bool:
@@ -93,8 +92,8 @@ def steps(strings: Iterable[pb.Statement]) -> Iterator[Step]:
         for number, sql in enumerate(parts, 1):
             parameters: Sequence[pb.Parameters] = one.parameters
             if given.named and len(parts) > 1:
-                names = given.named.keys() & placeholders(sql)
-                named = {name: given.named[name] for name in names if name is not None}
+                _, names = placeholders(sql)
+                named = {name: given.named[name] for name in names.values() if name in given.named}
                 parameters = [pb.Parameters(named=named)]
             yield _step(sql, parameters, is_last=number == len(parts))
 
@@ -110,7 +109,7 @@ def _step(sql: str, parameters: Sequence[pb.Parameters], *, is_last: bool) -> St
 
 def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterator[Step]:
     """Give each statement as many of the positional values as it has placeholders."""
-    counts = [len(placeholders(sql)) for sql in parts]
+    counts = [placeholders(sql)[0] for sql in parts]
     if sum(counts) != len(values):
         message = f"parameters do not fit: {sum(counts)} placeholders, but {len(values)} values"
         begin = next(filter(BEGINS.match, parts), "")
@@ -128,6 +127,7 @@ class Nesting:
     def __init__(self) -> None:
         self._began = False  # with BEGIN, not with a savepoint
         self._savepoints: list[str] = []
+        self._oldest: dict[str, int] = {}  # the depth of a name; ``_has`` detects a stale entry
 
     @property
     def is_open(self) -> bool:
@@ -145,8 +145,15 @@ class Nesting:
             if not self.is_open:
                 return statement_error(f"cannot {verb.lower()} - no transaction is active")
             self._began, self._savepoints = False, []
-        elif verb == "SAVEPOINT" or control.key in reversed(self._savepoints):
+        elif self._has(control.key):
+            control.apply_to(self._savepoints)
+        elif verb == "SAVEPOINT":
+            self._oldest[control.key] = len(self._savepoints)
             control.apply_to(self._savepoints)
         else:
             return statement_error(f"no such savepoint: {control.savepoint}")
         return None
+
+    def _has(self, key: str) -> bool:
+        depth = self._oldest.get(key, 0)
+        return self._savepoints[depth : depth + 1] == [key]

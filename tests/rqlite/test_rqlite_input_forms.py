@@ -1,0 +1,64 @@
+"""No form of a request over HTTP takes time or memory beyond its size."""
+
+from __future__ import annotations
+
+import json
+import tracemalloc
+
+import pytest
+
+from dqlite_py.api.rqlite_json import statements
+from dqlite_py.api.rqlite_steps import Nesting
+from dqlite_py.http.grpc.service import Refused
+from dqlite_py.transaction_control import Control
+from tests.rqlite.asking import ask
+
+
+def test_high_parameter_numbers_take_no_memory() -> None:
+    body = json.dumps([["SELECT ?32766;" * 300, 1, {"a": 2}]]).encode()
+    tracemalloc.start()
+    try:
+        with pytest.raises(Refused, match="9829800 placeholders"):
+            statements(body)
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_missing_savepoint_is_not_compared_with_each_open_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    comparisons = 0
+
+    class Key(str):
+        __hash__ = str.__hash__
+
+        def __eq__(self, other: object) -> bool:
+            nonlocal comparisons
+            comparisons += 1
+            return super().__eq__(other)
+
+    monkeypatch.setattr(Control, "key", property(lambda control: Key(control.savepoint)))
+    nesting = Nesting()
+    for number in range(1000):
+        assert nesting.apply(Control("SAVEPOINT", f"s{number}")) is None
+        assert nesting.apply(Control("RELEASE", "missing")) is not None
+    assert nesting.apply(Control("RELEASE", "s0")) is None
+    assert nesting.apply(Control("ROLLBACK TO", "s0")) is not None
+    assert 0 < comparisons < 10_000
+
+
+@pytest.mark.process
+def test_a_large_dump_with_one_insert_per_row_loads_completely_or_not_at_all(
+    follower: str, database: str
+) -> None:
+    path = f"/db/load?database={database}"
+    rows = "".join(f"insert into `t` values ({n}, '{';' * 200}');\n" for n in range(10_000))
+    dump = f"CREATE TABLE t (a UNIQUE, b);\n{rows}"
+    (failure,) = ask(follower, path, f"{dump}insert into `t` values (7, 7);".encode()).results
+    assert failure["error"] == "UNIQUE constraint failed: t.a"
+    (loaded,) = ask(follower, path, dump.encode()).results
+    assert "error" not in loaded
+    query = ["SELECT count(*), sum(a), sum(rowid = a + 1) FROM t"]
+    (found,) = ask(follower, f"/db/query?database={database}", query).results
+    assert found["values"] == [[10_000, sum(range(10_000)), 10_000]]
