@@ -16,19 +16,20 @@ TOKEN = re.compile(
 # A group under a possessive quantifier must be atomic: before Python 3.11.5, an iteration that
 # fails halfway otherwise keeps the characters that it consumed.
 BLANK = r"(?>[\s\ufeff]++|--[^\n]*+|/\*.*?(?:\*/|\Z))"
-# Everything up to the next semicolon that is outside of comments and quotes. A quote or comment
-# that is not closed does not match.
-_THROUGH_SEMICOLON = re.compile(
+# Everything before the next semicolon that is outside of comments and quotes, or before a quote or
+# comment that is not closed.
+BEFORE_SEMICOLON = re.compile(
     r"""(?>[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]"""
-    r"""|--[^\n]*+|/\*.*?\*/|/(?!\*)|-)*+;""",
+    r"""|--[^\n]*+|/\*.*?\*/|/(?!\*)|-)*+""",
     re.DOTALL,
 )
-_TRIGGER = re.compile(
+_THROUGH_SEMICOLON = re.compile(f"{BEFORE_SEMICOLON.pattern};", re.DOTALL)
+TRIGGER = re.compile(
     rf"{BLANK}*+(?:explain{BLANK}++(?:query{BLANK}++plan{BLANK}++)?)?"
     rf"create{BLANK}++(?:temp(?:orary)?{BLANK}++)?trigger\b",
     re.DOTALL | re.IGNORECASE,
 )
-_TRIGGER_END = re.compile(rf"{BLANK}*+end{BLANK}*+;", re.DOTALL | re.IGNORECASE)
+TRIGGER_END = re.compile(rf"{BLANK}*+end{BLANK}*+;", re.DOTALL | re.IGNORECASE)
 _EMPTY = re.compile(rf"{BLANK}*+;?", re.DOTALL)
 _ASCII_LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 
@@ -57,8 +58,8 @@ def statement_end(text: str, start: int = 0) -> int | None:
     trigger, as in sqlite3_complete().
     """
     part = _THROUGH_SEMICOLON.match(text, start)
-    if part is not None and _TRIGGER.match(text, start):
-        while part is not None and not _TRIGGER_END.match(text, part.start()):
+    if part is not None and TRIGGER.match(text, start):
+        while part is not None and not TRIGGER_END.match(text, part.start()):
             part = _THROUGH_SEMICOLON.match(text, part.end())
     return None if part is None else part.end()
 

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from typing import IO, Final
 
-from dqlite_py import lexer
+from dqlite_py import inserts, lexer
 from dqlite_py.api import rqlite_stream
 from dqlite_py.api.rqlite_answer import UNKNOWN, Results, is_outcome_unknown, plain
 from dqlite_py.api.rqlite_backup import download
@@ -232,7 +232,10 @@ def _require_accepted(response: pb.RestoreResponse) -> None:
 def _steps(upload: Upload, *, itemized: bool) -> Iterator[Step]:
     """Yield the steps of a dump. Its transactions become savepoints of the load's transaction."""
     nesting, is_empty = Nesting(), True
-    for sql in upload.statements():
+    statements = upload.statements()
+    if not itemized:
+        statements = (sql for sql, _ in inserts.merged(statements, str))
+    for sql in statements:
         is_empty = False
         control, was_open = control_of(sql), nesting.is_open
         if control is None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from importlib import import_module
+from io import StringIO
 
 import click
 
 from dqlite_py.cli.main import COMMANDS, EXIT_REFUSED, EXIT_USAGE, collector_spared, complain
 from dqlite_py.cli.nearest import GuidedGroup
+from dqlite_py.cli.terminal import escape_controls
 
 
 class LazyGroup(GuidedGroup):
@@ -66,10 +68,11 @@ def run(arguments: Sequence[str] | None) -> int:
             standalone_mode=False,
         )
     except click.UsageError as error:
-        error.show()
+        error.show(usage := StringIO())
+        click.echo(escape_controls(usage.getvalue()), err=True, nl=False)
         return EXIT_USAGE
     except click.ClickException as error:
-        click.echo(f"dqlite-py: {error.format_message()}", err=True)
+        click.echo(f"dqlite-py: {escape_controls(error.format_message())}", err=True)
         return EXIT_REFUSED
     except click.Abort as error:
         if isinstance(error.__cause__, KeyboardInterrupt):

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
+from dqlite_py.cli.terminal import escape_controls
 from dqlite_py.errors import CorruptFile, DqliteError, InvalidSetting, StartRefused
 
 STDOUT = 1
@@ -65,7 +66,8 @@ def complain(text: str, *, behind: str = "") -> None:
     It imports nothing: a server may end long after its program's files were replaced.
     """
     if sys.stderr is not None:  # else print would take standard output
-        print(f"{behind}dqlite-py: {' '.join(text.split())}", file=sys.stderr, flush=True)
+        line = escape_controls(" ".join(text.split()))
+        print(f"{behind}dqlite-py: {line}", file=sys.stderr, flush=True)
 
 
 def flags_of_server(words: Sequence[str]) -> dict[str, str] | None:

@@ -9,9 +9,8 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
-from io import TextIOWrapper
 from itertools import islice
-from typing import Any, Final, NamedTuple, TextIO
+from typing import Any, Final, NamedTuple
 
 import click
 import grpc
@@ -29,29 +28,29 @@ from dqlite_py.cli.nearest import SQLITE3S_DOTS, GuidedCommand, nearest
 from dqlite_py.cli.sql_import import (
     SQLITE,
     encoding_of,
-    encoding_that_begins,
     fitted,
     look_at,
     require_text,
 )
+from dqlite_py.cli.sql_input import lines_of
 from dqlite_py.cli.sql_output import MODES, SQLITE3S, Row, Style
 from dqlite_py.cli.sql_script import (
     TRANSACTIONS,
     Rows,
+    Sql,
     beginning,
     first_transaction,
+    is_of_statement,
     together,
     whole,
 )
+from dqlite_py.cli.terminal import escape_controls
 from dqlite_py.cli.waiting import attentively, patiently
 from dqlite_py.client import (
     Connection,
     Cursor,
     Error,
-    IntegrityError,
     OperationalError,
-    OutcomeUnknown,
-    TransactionLost,
     databases,
     statements,
 )
@@ -117,6 +116,11 @@ class Shell:
     def is_unmade(self) -> bool:
         """Whether the database is still to be created."""
         return bool(self._unmade)
+
+    @property
+    def in_transaction(self) -> bool:
+        """Whether a transaction is open."""
+        return self._connection is not None and self._connection.in_transaction
 
     @property
     def connection(self) -> Connection:
@@ -210,10 +214,15 @@ class Shell:
         self.print_lines(iter(self.style.lines(names, rows, self.style.heading)))
 
     def print_lines(self, lines: Iterator[str]) -> None:
-        """Print lines as they come, through the pager if they may be many."""
+        """Print lines as they come, through the pager if they may be many.
+
+        A terminal gets control characters as escapes. A pipe or a file gets the exact text.
+        """
+        if sys.stdout.isatty():
+            lines = map(escape_controls, lines)
         if not self.paged:
             for lot in _lots(lines):
-                click.echo(lot)
+                click.echo(lot, color=True)  # otherwise click deletes what looks like a colour
             return
         # less then ends by itself if everything fits on the screen.
         os.environ.setdefault("LESS", "-FRSX")
@@ -234,7 +243,7 @@ class Shell:
             self._run_text(text, command)
 
     def _run_text(self, text: str, command: Callable[[Shell, str], Any]) -> None:
-        if isinstance(text, Rows):
+        if isinstance(text, Sql):
             self.run_statement(text)
             return
         if text.lstrip().startswith("."):
@@ -389,10 +398,12 @@ def read(shell: Shell, path: str) -> None:
 
 def _run_of(path: str, number: int, text: str, connection: Connection) -> None:
     """Run a statement of a file; raise ClickException naming its line."""
+    was_open = connection.in_transaction
     try:
         connection.execute(text).close()
     except Error as error:
-        if isinstance(text, Rows) and is_of_statement(error):
+        is_intact = connection.in_transaction == was_open
+        if isinstance(text, Rows) and is_of_statement(error) and is_intact:
             for line, single in text.singly:
                 _run_of(path, line, single, connection)
             return
@@ -432,7 +443,7 @@ def import_csv(shell: Shell, path: str, table: str) -> None:
             click.echo(f"{done} lines were imported before this error:", err=True)
             raise
     remarks = sheet.remarks if known else [*sheet.remarks, f"new table with {made}"]
-    click.echo("; ".join([f"{done} lines imported", *remarks]), err=True)
+    click.echo(escape_controls("; ".join([f"{done} lines imported", *remarks])), err=True)
 
 
 # --- commands that begin with a dot ---------------------------------------------------------------
@@ -674,9 +685,9 @@ def command(
         elif said:
             run_all(shell, enumerate(said, 1))
         else:
-            run_all(shell, together(whole(_decoded(sys.stdin))))
+            run_all(shell, together(whole(lines_of(sys.stdin))))
         shell.make()
-        if shell.database and shell.connection.in_transaction:
+        if shell.in_transaction:
             click.echo("dqlite-py: the last transaction is undone: no COMMIT ended it", err=True)
     except UnicodeDecodeError as error:
         raise click.ClickException(f"what is read is no UTF-8 ({error}): save it so") from None
@@ -718,26 +729,10 @@ def _opened(
         raise advised(str(error), targets[0]) from None
 
 
-def _decoded(source: TextIO) -> Iterable[str]:
-    """Return the lines of standard input, which Windows may have written in its own way."""
-    raw = getattr(source, "buffer", None)
-    if raw is None:
-        return source
-    return TextIOWrapper(raw, encoding_that_begins(raw.peek(4)), newline=None)
-
-
-def is_of_statement(error: Exception) -> bool:
-    """Tell whether a statement was refused for what it says, so that nothing of it is in.
-
-    Of rows that were inserted together one is to blame then.
-    """
-    is_refused = isinstance(error, IntegrityError | OperationalError)
-    return is_refused and not isinstance(error, TransactionLost | OutcomeUnknown)
-
-
 def run_all(shell: Shell, texts: Iterable[tuple[int, str]]) -> None:
     """Run everything, until an error or .quit. Raises Stopped naming the line."""
     for number, text in texts:
+        was_open = shell.in_transaction
         try:
             shell.run_text(text, run_dot)
         except Finished:
@@ -745,7 +740,9 @@ def run_all(shell: Shell, texts: Iterable[tuple[int, str]]) -> None:
         except (BrokenPipeError, Stopped):  # whoever reads has seen enough; no line is to blame
             raise
         except (Error, OSError, click.ClickException) as error:
-            if isinstance(text, Rows) and is_of_statement(error):
+            # After ON CONFLICT ROLLBACK, the rows would be committed without their transaction.
+            is_intact = shell.in_transaction == was_open
+            if isinstance(text, Rows) and is_of_statement(error) and is_intact:
                 run_all(shell, text.singly)
                 continue
             is_file = not text.startswith(".") and os.path.isfile(text)
@@ -768,7 +765,7 @@ def converse(shell: Shell) -> None:
         except KeyboardInterrupt:
             click.echo("interrupted", err=True)
         except (Error, OSError, click.ClickException) as error:
-            click.secho(_reason(error), fg="red", err=True)
+            click.secho(escape_controls(_reason(error)), fg="red", err=True)
         except click.Abort:
             click.echo("left as it is", err=True)
 

@@ -97,14 +97,16 @@ def look_at(path: str, columns: Sequence[str]) -> Sheet:
     first = next(_lines(path, encoding, separator), None)
     if first is None:
         raise click.ClickException(f"{path}: there is no line in it")
+    first = [from_text(cell) for cell in first]
     has_heading = _is_heading(path, [as_number(cell, separator) for cell in first], columns)
     first = [cell.strip() for cell in first]
     names = first if has_heading else list(columns) or [f"column{n + 1}" for n in range(len(first))]
     while has_heading and names and not names[-1]:  # separators at the end of each line
         names = names[:-1]
-    small = [name.lower() for name in names]
+    positions: dict[str, int] = {}
     for at, name in enumerate(names):
-        if has_heading and small[at] in small[:at]:  # SQLite would pass over one of the two
+        # SQLite would ignore one of the two columns.
+        if has_heading and positions.setdefault(name.lower(), at) != at:
             remedy = "" if columns else "; if the line is a row, make the table first"
             why = f"the first line names two columns {name!r}: give each its own name{remedy}"
             raise click.ClickException(f"{path}: {why}")

@@ -56,18 +56,22 @@ def as_markdown(names: Sequence[str], rows: Iterator[Row], _heading: bool) -> It
 def as_csv(names: Sequence[str], rows: Iterator[Row], heading: bool) -> Iterator[str]:
     """Yield comma-separated values. Source: RFC 4180.
 
-    A text that begins like a formula is marked, so that no spreadsheet runs it.
+    A name or text that begins like a formula is marked, so that no spreadsheet runs it.
     """
     texts = ([as_text(one) if isinstance(one, str) else plain(one) for one in row] for row in rows)
-    for cells in chain([names] if heading else (), texts):
+    for cells in chain([list(map(as_text, names))] if heading else (), texts):
         line = io.StringIO()
-        csv.writer(line, lineterminator="").writerow(cells)
-        yield line.getvalue()
+        # Older Pythons quote a line break only if it is part of the line terminator.
+        csv.writer(line, lineterminator="\r\n").writerow(cells)
+        yield line.getvalue().removesuffix("\r\n")
 
 
 def as_values(names: Sequence[str], rows: Iterator[Row], heading: bool) -> Iterator[str]:
-    """Yield comma-separated values with texts as they are, and quotes where sqlite3 has them."""
-    for cells in chain([names] if heading else (), rows):
+    """Yield comma-separated values with texts as they are, and quotes where sqlite3 has them.
+
+    A column name that begins like a formula is marked.
+    """
+    for cells in chain([tuple(map(as_text, names))] if heading else (), rows):
         yield ",".join("" if one is None else _in_quotes(plain(one)) for one in cells)
 
 

@@ -1,12 +1,20 @@
-"""What is typed, piped in or in a file, cut into commands and whole statements."""
+"""Splits the shell's input into commands and statements, in time that is linear in its size."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 from typing import Final
 
-from dqlite_py.client import statements
+from dqlite_py import inserts, lexer
+from dqlite_py.client import (
+    IntegrityError,
+    OperationalError,
+    OutcomeUnknown,
+    TransactionLost,
+    statements,
+)
 from dqlite_py.client.pragmas import SWITCHES, is_on, parted
 
 TRANSACTIONS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"}
@@ -31,101 +39,116 @@ def first_transaction(text: str) -> list[str]:
 
 def beginning(texts: Iterable[tuple[int, str]], characters: int) -> str:
     """Return the first statements of a script, until they have so many characters."""
-    begins = ""
+    taken = []
     for _, text in texts:
-        begins += text
-        if len(begins) >= characters:
+        taken.append(text)
+        characters -= len(text)
+        if characters <= 0:
             break
-    return begins
+    return "".join(taken)
+
+
+PAUSE: Final = ""
+"""In place of a line: more input may take a while, so nothing may be held back until it comes."""
+
+CLOSERS: Final = {"/": "*/", "'": "'", '"': '"', "`": "`", "[": "]"}
+_SPACE: Final = re.compile(r"\s*+\Z")
+
+
+class Sql(str):
+    """Exactly one statement, which is never a command of the shell."""
 
 
 def whole(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
-    """Yield commands and whole statements, each with the number of its first line."""
-    begun: list[str] = []
-    first, closer = 1, ""
-    for number, line in enumerate(lines, 1):
-        if not begun and ROW.fullmatch(line):
+    """Yield each command, statement and PAUSE with the number of the line on which it begins."""
+    splitter, number = _Splitter(), 0
+    for line in lines:
+        number += line != PAUSE
+        if line == PAUSE or (splitter.is_idle and line.lstrip().startswith(".")):
             yield number, line
-            continue
-        if not begun:
-            if not line.strip():
-                continue
-            first = number
-        begun.append(line)
-        closer = left_open(line, closer)
-        is_command = len(begun) == 1 and line.startswith(".")
-        may_end = not closer and ";" in line
-        if is_command or (may_end and statements.is_complete("".join(begun))):
-            yield first, "".join(begun)
-            begun, closer = [], ""
-    if begun:
-        yield first, "".join(begun)
+        else:
+            yield from splitter.feed(number, line)
+    yield from splitter.take()
 
 
-OPENS: Final = re.compile(r"--[^\n]*|/\*|['\"`\[]")
-CLOSERS: Final = {"/*": "*/", "'": "'", '"': '"', "`": "`", "[": "]"}
+class _Splitter:
+    """Finds the ends of statements as sqlite3_complete() does, and scans each line only once."""
+
+    def __init__(self) -> None:
+        self._first_line = 0
+        self._closer = ""  # of the string, name or comment in which the last line ended
+        self._parts: list[str] = []  # the text since the last semicolon
+        self._trigger: list[str] = []  # the text before it, if that is an unfinished trigger
+
+    @property
+    def is_idle(self) -> bool:
+        return not (self._parts or self._trigger)
+
+    def feed(self, number: int, line: str) -> Iterator[tuple[int, str]]:
+        """Yield the statements that end in ``line``."""
+        start = 0
+        for end in self._semicolons(line):
+            self._add(number, line[start : len(line) if _SPACE.match(line, end) else end])
+            start += len(self._parts[-1])
+            part, self._parts = "".join(self._parts), []
+            ends = lexer.TRIGGER_END.match(part) if self._trigger else not lexer.TRIGGER.match(part)
+            self._trigger.append(part)
+            if ends:
+                yield from self.take()
+        rest = line[start:]
+        if not self.is_idle or self._closer or not lexer.is_empty(rest):
+            self._add(number, rest)
+
+    def take(self) -> Iterator[tuple[int, str]]:
+        """Yield the pending text, unless it has only comments, and begin the next statement."""
+        text = "".join(self._trigger + self._parts)
+        self._parts, self._trigger = [], []
+        if not lexer.is_empty(text.rstrip()):
+            yield self._first_line, Sql(text)
+
+    def _add(self, number: int, text: str) -> None:
+        if self.is_idle:
+            self._first_line = number
+        self._parts.append(text)
+
+    def _semicolons(self, line: str) -> Iterator[int]:
+        """Yield the offset after each semicolon outside of strings, names and comments."""
+        at = 0
+        while True:
+            if self._closer:  # a doubled quote closes the string, and opens the next one
+                end = line.find(self._closer, at)
+                if end < 0:
+                    return
+                at, self._closer = end + len(self._closer), ""
+            plain = lexer.BEFORE_SEMICOLON.match(line, at)
+            assert plain is not None, "the pattern matches the empty string"
+            at = plain.end()
+            if at == len(line):
+                return
+            self._closer = CLOSERS.get(line[at], "")
+            at += len(self._closer) or 1
+            if not self._closer:
+                yield at
 
 
-def left_open(line: str, closer: str) -> str:
-    """Return what closes the text, name or comment in which a line ends, empty if in none.
-
-    ``closer`` is that of the line before. A doubled quote closes, and opens again.
-    """
-    at = 0
-    while True:
-        if closer:
-            end = line.find(closer, at)
-            if end < 0:
-                return closer
-            at = end + len(closer)
-        found = OPENS.search(line, at)
-        if found is None:
-            return ""
-        closer, at = CLOSERS.get(found.group(), ""), found.end()
-
-
-# A row as .dump writes it. Whatever else SQL allows, such as a query among the values, may mean
-# something else when it stands beside other rows.
-_TEXT: Final = r"'(?>[^']++|'')*+'"
-_CALL: Final = rf"(?:replace|unistr)\((?>char\(\d++\)|\w++|[,\s]++|{_TEXT})*+\)"
-ROW: Final = re.compile(
-    r"""\s*+(INSERT INTO (?:"[^"]++"|\w++)(?:\([^()']*+\))? VALUES)\s*+"""
-    rf"(\((?>{_CALL}|\w++|[.,+\s]++|{_TEXT}|-(?!-))++\))\s*+;\s*+"
-)
-TOGETHER_CHARACTERS: Final = 64 << 10
-
-
-class Rows(str):
+class Rows(Sql):
     """A statement that inserts the rows of several, each with the number of its line."""
 
     singly: list[tuple[int, str]]
 
 
 def together(texts: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]]:
-    """Yield ``texts``, but insert rows together that come one after the other.
-
-    Each statement is a way to the leader and back, and a dump has one for each row.
-    """
-    begins, size = "", 0
-    held: list[tuple[int, str, str]] = []  # line, statement, row
-
-    def joined() -> Iterator[tuple[int, str]]:
-        if len(held) > 1:
-            rows = Rows(f"{begins} {','.join(row for _, _, row in held)};")
-            rows.singly = [(number, text) for number, text, _ in held]
-            yield held[0][0], rows
+    """Yield ``texts``, with consecutive INSERT statements into one table merged."""
+    for sql, singly in inserts.merged(texts, itemgetter(1)):
+        if len(singly) == 1:
+            yield singly[0]
         else:
-            yield from ((number, text) for number, text, _ in held)
+            rows = Rows(sql)
+            rows.singly = singly
+            yield singly[0][0], rows
 
-    for number, text in texts:
-        found = ROW.fullmatch(text)
-        if found is None or found[1] != begins or size > TOGETHER_CHARACTERS:
-            yield from joined()
-            held, size = [], 0
-        if found is None:
-            yield number, text
-        else:
-            begins, row = found.groups()
-            held.append((number, text, row))
-            size += len(row)
-    yield from joined()
+
+def is_of_statement(error: Exception) -> bool:
+    """Return whether SQLite refused a statement, so that it certainly had no effect."""
+    is_refused = isinstance(error, IntegrityError | OperationalError)
+    return is_refused and not isinstance(error, TransactionLost | OutcomeUnknown)

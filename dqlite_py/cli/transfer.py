@@ -25,6 +25,7 @@ from dqlite_py.cli.endpoints import (
     told_members,
 )
 from dqlite_py.cli.nearest import GuidedGroup
+from dqlite_py.cli.terminal import escape_controls
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.transfer import (
     etcd_file,
@@ -81,7 +82,7 @@ def _progress(rows: int, label: str) -> Iterator[Told]:
 
 
 def _warn(message: str) -> None:
-    click.echo(f"warning: {message}", err=True)
+    click.echo(f"warning: {escape_controls(message)}", err=True)
 
 
 # --- in -------------------------------------------------------------------------------------------
@@ -281,7 +282,7 @@ def _follow(target: Target, follower: Follower) -> None:
             try:
                 _listen(target, follower, sys.maxsize)
             except Unanswered as gone:  # it may be starting again
-                click.echo(f"{gone.format_message()}; trying again", err=True)
+                click.echo(f"{escape_controls(gone.format_message())}; trying again", err=True)
                 time.sleep(RETRY_S)
     try:
         newest = call(target, RANGE, rpc_pb2.RangeRequest(key=b"\0"), rpc_pb2.RangeResponse)

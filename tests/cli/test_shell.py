@@ -676,9 +676,12 @@ DUMPED = [
 OTHERS = [
     "INSERT INTO item VALUES((SELECT max(id) FROM item));",  # each sees those before it
     "INSERT INTO item VALUES(1) RETURNING (id);",
-    "INSERT INTO item VALUES(1) ON CONFLICT DO NOTHING;",
-    "INSERT INTO item VALUES(1),(2);",
-    "INSERT INTO item VALUES(1 -- one\n);",
+    "INSERT INTO item VALUES(1) ON CONFLICT DO UPDATE SET a = (SELECT max(id) FROM item);",
+    "INSERT INTO item VALUES(1 IN item);",
+    "INSERT INTO item VALUES(abs(last_insert_rowid()));",
+    'INSERT INTO item VALUES("changes" ());',
+    "INSERT OR FAIL INTO item VALUES(1);",
+    "INSERT INTO item VALUES(1) UNION VALUES(1);",
     "COMMIT;",
 ]
 
@@ -704,8 +707,9 @@ def test_what_may_mean_something_else_together_stays_alone(other: str) -> None:
         (1, DUMPED[0]),
         (2, other),
         (3, other),
-        (4, DUMPED[0]),
-        (5, "INSERT INTO b VALUES(1);"),
+        (4, other),
+        (5, DUMPED[0]),
+        (6, "INSERT INTO b VALUES(1);"),
     ]
     assert list(together(texts)) == texts
 

@@ -1,0 +1,37 @@
+"""Reads the shell's standard input as lines, and reports when the writer of a pipe pauses."""
+
+from __future__ import annotations
+
+import io
+import select
+from codecs import getincrementaldecoder
+from collections.abc import Iterator
+from typing import Final, TextIO
+
+from dqlite_py.cli.sql_import import encoding_that_begins
+from dqlite_py.cli.sql_script import PAUSE
+
+READ_BYTES: Final = 64 << 10
+
+
+def lines_of(source: TextIO) -> Iterator[str]:
+    """Yield the lines of ``source``, and PAUSE whenever the next read would block.
+
+    UTF-16, a byte order mark and CRLF are recognized. Raises UnicodeDecodeError.
+    """
+    raw = getattr(source, "buffer", None)
+    if not isinstance(raw, io.BufferedReader):
+        yield from source
+        return
+    characters = getincrementaldecoder(encoding_that_begins(raw.peek(4)))()
+    decoder = io.IncrementalNewlineDecoder(characters, translate=True)
+    unfinished: list[str] = []
+    while chunk := raw.read1(READ_BYTES):
+        *lines, rest = decoder.decode(chunk).split("\n")
+        for line in lines:
+            yield "".join([*unfinished, line, "\n"])
+            unfinished = []
+        unfinished.append(rest)
+        if not select.select([raw], [], [], 0)[0]:
+            yield PAUSE
+    yield "".join([*unfinished, decoder.decode(b"", final=True)])
