@@ -22,6 +22,7 @@ from dqlite_py.http.connections import (
     ServedConnection,
     address_of,
     common_name,
+    register_with_tls,
 )
 from dqlite_py.http.h1_limits import Http1Limits
 from dqlite_py.http.h2 import frames
@@ -362,6 +363,8 @@ class Arriving(asyncio.Protocol):
         self._port.connections.replace(self, served)
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
+        if speaks_h2:
+            register_with_tls(protocol, transport)
         protocol.data_received(self._first)
 
     def _h2(self, transport: asyncio.Transport) -> H2Protocol:

@@ -253,6 +253,13 @@ def address_of(transport: asyncio.BaseTransport) -> str:
     return str(peer[0]).removeprefix("::ffff:") if isinstance(peer, tuple) else "unix"
 
 
+def register_with_tls(protocol: object, transport: asyncio.BaseTransport) -> None:
+    """Hand the transport to its TLS object, if that wants to be able to close the connection."""
+    register = getattr(transport.get_extra_info("ssl_object"), "register_transport", None)
+    if register is not None:
+        register(protocol, transport)
+
+
 def common_name(certificate: dict[str, Any] | None) -> str | None:
     """Return the subject's common name in ssl's form of a certificate; of several, the last.
 

@@ -11,7 +11,7 @@ from typing import Any, Protocol, cast
 
 import h11
 
-from dqlite_py.http.connections import address_of, common_name
+from dqlite_py.http.connections import address_of, common_name, register_with_tls
 from dqlite_py.http.h1_limits import Http1Limits as Http1Limits
 from dqlite_py.http.web import (
     SLOW_BODY,
@@ -121,6 +121,7 @@ class Http1Protocol(asyncio.Protocol):
         self._client = address_of(transport)
         if self._secure:
             self._certificate_name = common_name(transport.get_extra_info("peercert"))
+            register_with_tls(self, transport)
         self._task = self._owner.create_task(self._converse())
 
     def data_received(self, data: bytes) -> None:
