@@ -22,14 +22,24 @@ class Client:
     """An asker that may leave its answers untaken. Event loop only.
 
     While it does, what it asks to read waits: answers that nobody takes are memory.
+    A connection that has a ``tenant`` carries SQL, and yields to the others when they compete.
     """
 
-    __slots__ = ("__weakref__", "_held_back", "behind", "checks")
+    __slots__ = ("__weakref__", "_held_back", "behind", "checks", "on_tenant", "tenant")
 
     def __init__(self) -> None:
+        self.tenant: str | None = None
+        self.on_tenant: Callable[[str], None] | None = None
         self.behind = False
         self.checks = Checks()
         self._held_back: list[Callable[[], None]] = []
+
+    def set_tenant(self, tenant: str) -> None:
+        """Assign the connection to a tenant for the rest of its life."""
+        self.tenant = tenant
+        callback, self.on_tenant = self.on_tenant, None
+        if callback is not None:
+            callback(tenant)
 
     def when_caught_up(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` once when the client has taken enough, or is gone."""

@@ -34,11 +34,11 @@ from dqlite_py.replica.catalog import PRIMARY
 from dqlite_py.replica.contract import DatabaseStatus, Machine, Session
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
-from dqlite_py.replica.export import DatabaseCopy, Exporter, Spool
+from dqlite_py.replica.export import EXPORT_DIRECTORY, DatabaseCopy, Exporter, Spool
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.owned_tasks import OwnedTasks
+from dqlite_py.replica.owned_tasks import FileWorker, OwnedTasks
 from dqlite_py.replica.pipeline import Pipeline
 from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.routing import Router
@@ -147,6 +147,8 @@ class Directory:
         self._tasks = tasks
         self._workers = workers
         self._limits = limits
+        # Not the replica's own file thread, on which checkpoints and snapshots depend.
+        self._spool_files = FileWorker(workers.serial("sql-files"), EXPORT_DIRECTORY)
         self._one_at_a_time = asyncio.Lock()
         self._proposed = (0, 0)  # term and index of the last one
         router.register("database.create", self._serve_create)
@@ -407,7 +409,7 @@ class Directory:
 
     def spool(self) -> Spool:
         """Return a place for an answer that may become long."""
-        return self._exporter.spool()
+        return self._exporter.spool(self._spool_files)
 
     def scratch(self) -> Scratch:
         """Return temporary files and a worker thread for one long job; the caller closes them."""

@@ -3,12 +3,17 @@
 A copy is made like the stage of a snapshot: a checkpoint brings everything up to one index into
 the file, and no other may run while the file is copied. Writers wait for neither, nor for a client
 that takes the copy slowly.
+
+Administrators, other members and tenants each have their own limit on open copies, so none of these
+groups can lock out another.
 """
 
 from __future__ import annotations
 
+import asyncio
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final, TypeVar
@@ -19,12 +24,14 @@ from dqlite_py.errors import (
     CorruptFile,
     DatabaseNotFound,
     DiskFailed,
+    DiskFull,
     NoLeader,
     ReadInterrupted,
     RequestTimeout,
     TooManyRequests,
 )
 from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.loop.tenants import TENANT, FairQuota, Tenant
 from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import CatalogHistory, DatabaseRecord
 from dqlite_py.replica.checkpoints import Checkpointer
@@ -104,17 +111,18 @@ class Spool:
         """(loop) Return a piece that was appended. Raises CorruptFile if it is damaged."""
         expected = self._checksums[offset]
 
-        def job() -> bytes:
+        def job() -> tuple[bytes, int]:
             file = self._disk.open(self._path)
             try:
-                return file.pread(length, offset)
+                data = file.pread(length, offset)
             finally:
                 file.close()
+            return data, crc32(data)
 
-        data = await self._files.run(job)
+        data, checksum = await self._files.run(job)
         if len(data) != length:
             raise CorruptFile(path=self._path, detail=f"the answer ends before {offset + length}")
-        if crc32(data) != expected:
+        if checksum != expected:
             raise CorruptFile(path=self._path, detail=f"the rows at {offset} have a wrong checksum")
         return data
 
@@ -130,7 +138,10 @@ class Spool:
 
 # In the data directory; what a crash leaves there goes at the next start.
 EXPORT_DIRECTORY: Final = "export"
-MOST_COPIES = 2  # at a time; each takes as much of the disk as the database
+# Each open copy takes as much of the disk as its database.
+MOST_COPIES = 2  # for administrators, and as many for other members
+MAX_TENANT_COPIES = 4  # for all tenants together; one tenant gets half of them
+_RETRY_S: Final = 0.05
 CHUNK_BYTES = 256 << 10  # the event loop is held up by each
 REPLACED_S: Final = 120.0  # for a damaged file: a gigabyte takes some of it
 # Of a file, made durable before it goes on: the log's own fsync may have to wait for all that the
@@ -187,6 +198,34 @@ class ClusterCopy:
     sha256: Mapping[str, bytes]  # of each file, by path
 
 
+def _always() -> bool:
+    return True
+
+
+def _found(find: Callable[[], HostedDatabase | None]) -> HostedDatabase:
+    hosted = find()
+    if hosted is None:
+        raise NoLeader
+    return hosted
+
+
+class _Places:
+    """A limit on the open copies of one group of callers."""
+
+    def __init__(self) -> None:
+        self._open = 0
+
+    def take(self) -> Callable[[], None]:
+        """Take a place and return the function that frees it. Raises TooManyRequests."""
+        if self._open >= MOST_COPIES:
+            raise TooManyRequests
+        self._open += 1
+        return self._free
+
+    def _free(self) -> None:
+        self._open -= 1
+
+
 class Exporter:
     """Makes copies of databases. Event loop only."""
 
@@ -210,7 +249,9 @@ class Exporter:
         self._files = files
         self._directory = directory
         self._spawn = spawn
-        self._open = 0
+        self._for_administrators, self._for_members = _Places(), _Places()
+        self._for_tenants = FairQuota(MAX_TENANT_COPIES)
+        self._tenant_turn = asyncio.Lock()  # so a snapshot waits for one tenant's copy at most
         self._number = 0
 
     async def whole(self, make: Callable[[], Awaitable[Copy]]) -> Copy:
@@ -231,51 +272,81 @@ class Exporter:
                 except RequestTimeout:
                     raise error from None
 
-    async def copy(self, find: Callable[[], HostedDatabase | None]) -> DatabaseCopy:
+    async def copy(
+        self, find: Callable[[], HostedDatabase | None], *, for_member: bool = False
+    ) -> DatabaseCopy:
         """Return a copy at the index that is applied here at some moment after the call.
 
         ``find`` names the database, once it may be copied; what it raises is raised. Raises
-        TooManyRequests while ``MOST_COPIES`` are open, NoLeader while there is no database,
-        CopyRefused when the disk has no room for it, DiskFailed.
+        TooManyRequests while the caller's group has too many open or if a tenant's copy delays
+        etcd's writes, NoLeader while there is no database, CopyRefused when the disk has no room
+        for it, DiskFailed.
         """
-        if self._open >= MOST_COPIES:
-            raise TooManyRequests
-        self._open += 1
+        tenant = TENANT.get()
+        free_place = self._take_place(tenant, for_member=for_member)
+        checkpointed = self._checkpointed if tenant is None else self._checkpointed_for_tenant
+        may_go_on = _always
         self._number += 1
         path = f"{self._directory}/{self._number}"
         worker = self._files
         try:
-            async with self._checkpointer.still():
-                hosted = find()
-                if hosted is None:
-                    raise NoLeader
-                index = await self._checkpointer.completed_at([hosted])
+            async with checkpointed(find) as (hosted, index):
                 if find() is not hosted:
                     raise DatabaseNotFound  # dropped: no checkpoint has seen to its file
                 last_frames = hosted.base_frames
                 worker = hosted.checkpointer
-                size_bytes, digest = await worker.run(partial(self._write, hosted, path))
+                size_bytes, digest = await worker.run(partial(self._write, hosted, path, may_go_on))
         except BaseException:
             # A job goes on without its caller; its own worker removes the file after it.
-            self._spawn(self._close(path, worker))
+            self._spawn(self._close(path, worker, free_place))
             raise
         return DatabaseCopy(
             index,
             size_bytes,
             digest,
             partial(self._read, path),
-            lambda: self._spawn(self._close(path, self._files)),
+            lambda: self._spawn(self._close(path, self._files, free_place)),
             last_frames,
         )
+
+    def _take_place(self, tenant: Tenant | None, *, for_member: bool) -> Callable[[], None]:
+        if tenant is None:
+            return (self._for_members if for_member else self._for_administrators).take()
+        self._for_tenants.take(tenant)
+        return partial(self._for_tenants.give_back, tenant)
+
+    @asynccontextmanager
+    async def _checkpointed(
+        self, find: Callable[[], HostedDatabase | None]
+    ) -> AsyncIterator[tuple[HostedDatabase, int]]:
+        """Yield a database and the index that its file is at; no checkpoint runs meanwhile."""
+        async with self._checkpointer.still():
+            hosted = _found(find)
+            yield hosted, await self._checkpointer.completed_at([hosted])
+
+    @asynccontextmanager
+    async def _checkpointed_for_tenant(
+        self, find: Callable[[], HostedDatabase | None]
+    ) -> AsyncIterator[tuple[HostedDatabase, int]]:
+        """Like ``_checkpointed``, but wait for the database's readers without holding a lock."""
+        while True:
+            async with self._tenant_turn, self._checkpointer.still():
+                hosted = _found(find)
+                try:
+                    index = await self._checkpointer.checkpoint([hosted])
+                except DiskFull as error:
+                    raise CopyRefused from error
+                if index is not None:
+                    yield hosted, index
+                    return
+            await asyncio.sleep(_RETRY_S)
 
     async def copy_all(self) -> ClusterCopy:
         """Return copies of all databases at one index that is applied here after the call.
 
         Raises as ``copy``. Meanwhile no checkpoint runs, so writes wait if they fill the WALs.
         """
-        if self._open >= MOST_COPIES:
-            raise TooManyRequests
-        self._open += 1
+        free_place = self._for_administrators.take()
         self._number += 1
         directory, worker = f"{self._directory}/{self._number}", self._files
         files, digests = [], {}
@@ -295,17 +366,17 @@ class Exporter:
                     _, digests[path] = await worker.run(partial(self._write, hosted, path))
                     files.append((hosted.record, path))
         except BaseException:
-            self._spawn(self._close(directory, worker))
+            self._spawn(self._close(directory, worker, free_place))
             raise
-        close = partial(self._close, directory, self._files)
+        close = partial(self._close, directory, self._files, free_place)
         first = min(begun, default=0)
         return ClusterCopy(index, term, first, tuple(files), lambda: self._spawn(close()), digests)
 
-    def spool(self) -> Spool:
-        """Return a place for an answer that may become long."""
+    def spool(self, files: Worker) -> Spool:
+        """Return a place for an answer that may become long; ``files`` reads and deletes it."""
         self._number += 1
         path = f"{self._directory}/{self._number}"
-        return Spool(self._disk, path, self._files, self._spawn)
+        return Spool(self._disk, path, files, self._spawn)
 
     def temporary_directory(self) -> tuple[Disk, str]:
         """Return the disk and an unused path on it, which the next start deletes."""
@@ -318,8 +389,8 @@ class Exporter:
         free_bytes = await self._files.run(partial(self._disk.free_bytes, data_directory))
         return max(0, free_bytes - RESERVED_BYTES)
 
-    async def _close(self, path: str, worker: Worker) -> None:
-        self._open -= 1
+    async def _close(self, path: str, worker: Worker, free_place: Callable[[], None]) -> None:
+        free_place()
         await worker.run(partial(self._remove, path))
 
     async def _read(self, path: str, offset: int) -> bytes:
@@ -333,7 +404,9 @@ class Exporter:
         except OSError as error:
             raise failure(directory, error) from error
 
-    def _write(self, hosted: HostedDatabase, path: str) -> tuple[int, bytes]:
+    def _write(
+        self, hosted: HostedDatabase, path: str, may_go_on: Callable[[], bool] = _always
+    ) -> tuple[int, bytes]:
         digest = sha256()
         size_bytes = 0
         try:
@@ -344,6 +417,8 @@ class Exporter:
 
             def write(chunk: bytes) -> None:
                 nonlocal size_bytes
+                if not may_go_on():
+                    raise TooManyRequests
                 file.pwrite(chunk, size_bytes)
                 digest.update(chunk)
                 size_bytes += len(chunk)

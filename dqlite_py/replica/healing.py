@@ -101,7 +101,7 @@ class CopiesForMembers:
 
         try:
             with self._tasks.stopping():
-                copy = await self._exporter.copy(find)
+                copy = await self._exporter.copy(find, for_member=True)
         except CorruptFile as error:
             raise SnapshotDamaged(detail=str(error)) from error
         self._number += 1

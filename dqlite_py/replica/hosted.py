@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import field, replace
+from functools import partial
 from hashlib import sha256
 from typing import Any, TypeVar
 
@@ -26,6 +27,7 @@ from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.sums_file import SumsFile
 from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.loop.answers import Answer
+from dqlite_py.loop.tenants import TENANT
 from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import DatabaseRecord
 from dqlite_py.replica.contract import DatabaseStatus, Machine, Session
@@ -44,6 +46,7 @@ NEVER = 1 << 62  # an index that no log reaches
 _ROLLBACK_RETRY_S = 0.002
 _FREE_WAL_TRIES = 250
 _FREE_WAL_S = 0.05
+_SUSPENSION_S = 1.0  # of tenants' reads, so that a checkpoint can complete
 _DIGEST_CHUNK_BYTES = 1 << 20
 UNSAVED_SUMS_MAX = 65_536  # of pages, some megabytes, while all of a file's are learned
 
@@ -133,10 +136,8 @@ class HostedDatabase:
         self._freeing: asyncio.Future[bool] | None = None  # behind a batch that is executing
         self.writer: Worker = workers.serial(f"{record.name}-writer")
         self.checkpointer: Worker = FailStopWorker(workers.serial(f"{record.name}-checkpoint"))
-        self._readers = [
-            workers.serial(f"{record.name}-reader-{n}") for n in range(limits.reader_threads)
-        ]
-        self._turns = ReadTurns(self._readers)
+        self._make_readers(workers)
+        self._tenants_suspended: asyncio.TimerHandle | None = None
         # A place for each thread that may read now; nobody does where memory follows the tables.
         self._direct = [] if machine.remembers else list(range(limits.direct_readers))
         # Batches are numbered before they execute; a gated read waits for the number it saw.
@@ -144,6 +145,21 @@ class HostedDatabase:
         self._number_waiters: list[tuple[int, asyncio.Future[bool]]] = []
         self._rolling: asyncio.Future[None] | None = None
         self.rolling_back = False  # a rollback has been ordered and has not finished
+
+    def _make_readers(self, workers: Workers) -> None:
+        """Make the reader threads. SQL on the primary database has its own, apart from etcd's."""
+
+        def pool(role: str, size: int) -> list[Worker]:
+            return [workers.serial(f"{self.record.name}-{role}-{n}") for n in range(size)]
+
+        size = self._limits.reader_threads
+        if self.machine.remembers:
+            own, for_sql = pool("reader", size), pool("sql-reader", size)
+            self._readers = own + for_sql
+            self._turns, self._tenant_turns = ReadTurns(own), ReadTurns(for_sql)
+        else:
+            self._readers = pool("reader", size + 1)  # one user gets all but one
+            self._turns = self._tenant_turns = ReadTurns(self._readers)
 
     def status(self) -> DatabaseStatus:
         """Return what clients may know of it."""
@@ -397,7 +413,7 @@ class HostedDatabase:
                 raise ReadInterrupted
             try:
                 await self.wake()
-                return await self._turns.run(job)
+                return await self._run_read(job)
             except CorruptFile as error:
                 await self.replaced(error)
             except ReadInterrupted:
@@ -426,7 +442,7 @@ class HostedDatabase:
 
             try:
                 await self.wake()
-                result = await self._turns.run(job)
+                result = await self._run_read(job)
             except CorruptFile as error:
                 await self.replaced(error)
             except ReadInterrupted:
@@ -435,6 +451,42 @@ class HostedDatabase:
                 continue
             if rollbacks == self.rollback_count and await self._number_finished(seen[-1]):
                 return result, newest[-1]
+
+    def _run_read(self, job: Callable[[Stop], T]) -> Awaitable[T]:
+        if TENANT.get() is None:
+            return self._turns.run(job)
+
+        def as_tenant(stop: Stop) -> T:
+            if self._tenants_suspended is not None:
+                raise ReadInterrupted
+            stop.must_yield = partial(self._must_tenant_yield, self.db.wal_bytes)
+            return job(stop)
+
+        return self._tenant_turns.run(as_tenant)
+
+    def _must_tenant_yield(self, wal_bytes_at_start: int) -> bool:
+        """(reader) Tell whether a tenant's query has to release its snapshot.
+
+        On the primary database it does so long before the pages that it retains make etcd's writes
+        wait.
+        """
+        if self._tenants_suspended is not None:
+            return True
+        if not self.machine.remembers:
+            return False
+        wal_bytes, limits = self.db.wal_bytes, self._limits
+        has_grown = wal_bytes - wal_bytes_at_start >= limits.checkpoint_soft_bytes
+        return has_grown and 2 * wal_bytes >= limits.checkpoint_hard_bytes
+
+    def suspend_tenant_reads(self) -> None:
+        """Interrupt tenants' queries and start none for a moment, so a checkpoint can complete."""
+        if self._tenants_suspended is not None:
+            self._tenants_suspended.cancel()
+        loop = asyncio.get_running_loop()
+        self._tenants_suspended = loop.call_later(_SUSPENSION_S, self._resume_tenant_reads)
+
+    def _resume_tenant_reads(self) -> None:
+        self._tenants_suspended = None
 
     async def _number_finished(self, number: int) -> bool:
         if number <= self.finished_number and self._rolling is None:
@@ -563,6 +615,7 @@ class HostedDatabase:
         """Close all connections and stop the threads; writes nothing."""
         self.sql_open = False
         self._turns.close()
+        self._tenant_turns.close()
         while True:
             try:
                 await self.writer.run(self.db.close)

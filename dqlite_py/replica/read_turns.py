@@ -4,6 +4,10 @@ Start-time fair queueing (Goyal, Vin and Cheng, 1996): each asker has a clock of
 by what its reads cost, and the one whose clock is furthest behind is next. An asker that was away
 begins at the present, so that nobody saves turns up. One whose client leaves its answers untaken
 has no turn until that has caught up.
+
+Users share the threads before their connections do, so more connections give a user no more time.
+A free thread goes to the user with the fewest running reads, then to the one whose reads have taken
+the least time.
 """
 
 from __future__ import annotations
@@ -11,14 +15,16 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import count
+from operator import attrgetter
 from typing import Any, Generic, TypeVar
 from weakref import WeakKeyDictionary, ref
 
 from dqlite_py.errors import ReadInterrupted, ReadOvertaken, TooManyRequests
 from dqlite_py.loop.askers import ASKER, Client
+from dqlite_py.loop.tenants import TENANT
 from dqlite_py.seams import Worker
 from dqlite_py.sqlite.readers import Stop
 
@@ -28,6 +34,8 @@ MOST_WAITING = 10_000  # reads of all askers; the longest queue gives one up for
 ATTEMPTS_MAX = 5  # of a read that is interrupted
 LONG_READ_S = 0.025  # askers whose reads take longer leave one thread to the others
 LEAST_COST_S = 0.0001  # of a read, for its own sake
+MAX_IDLE_USERS = 64  # whose clocks are remembered
+_PRIORITY = attrgetter("running", "clock_s")
 
 
 class _Asker:
@@ -82,10 +90,11 @@ class Attempts:
 class _Read(Generic[T]):
     """One read, waiting or under way."""
 
-    __slots__ = ("asker", "done", "job", "stop")
+    __slots__ = ("asker", "done", "job", "stop", "user")
 
-    def __init__(self, asker: _Asker, job: Callable[[Stop], T], done: asyncio.Future[T]) -> None:
-        self.asker = asker
+    def __init__(self, user: _User, job: Callable[[Stop], T], done: asyncio.Future[T]) -> None:
+        self.user = user
+        self.asker = user.asker()
         self.job = job
         self.done = done
         self.stop = Stop()
@@ -95,15 +104,13 @@ class _Read(Generic[T]):
         return self.job(self.stop)
 
 
-class ReadTurns:
-    """The reads of one database, waiting for its reader threads. Event loop only.
+class _User:
+    """The waiting reads of one user, ordered by the clocks of the user's connections."""
 
-    A thread has one read at a time, so what waits can still be put in another order or dropped.
-    """
-
-    def __init__(self, workers: Sequence[Worker]) -> None:
-        self._idle = deque(workers)
-        self._threads = len(workers)
+    def __init__(self, max_threads: int, serve: Callable[[], None]) -> None:
+        """``serve`` is called when a read that was held back may start."""
+        self.max_threads = max_threads
+        self._serve = serve
         self._askers: WeakKeyDictionary[Any, _Asker] = WeakKeyDictionary()
         self._nobody = _Asker()
         # Askers with reads waiting, each once, by their clocks; those of long reads apart.
@@ -111,46 +118,12 @@ class ReadTurns:
         self._long: list[tuple[float, int, _Asker]] = []
         self._held_back: dict[_Asker, None] = {}  # whose clients are behind
         self._ties = count()
-        self._now_s = 0.0  # the clock of who was served last
-        self._long_running = 0
-        self._running: dict[_Read[Any], None] = {}
-        self.waiting = 0
+        self._now_s = 0.0  # the clock of the asker that was served last
+        self.clock_s = 0.0  # the thread time that this user's finished reads have taken
+        self.waiting = self.running = self.long_running = 0
 
-    async def run(self, job: Callable[[Stop], T]) -> T:
-        """Run ``job`` on a reader thread when it is its asker's turn; raise what it raises.
-
-        Cancelled while it waits it never begins; while it runs, ``Stop.wanted`` is set, which ends
-        its query. Raises TooManyRequests when too many wait, ReadInterrupted if ``close`` comes
-        first.
-        """
-        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        read = _Read(self._asker(), job, done)
-        self._admit(read)
-        self._serve()
-        if self.waiting:
-            for one in self._running:
-                one.stop.others_wait = True
-        try:
-            return await done
-        except asyncio.CancelledError:
-            self._give_up(read)
-            raise
-
-    def close(self) -> None:
-        """Fail every read that has not begun with ReadInterrupted."""
-        for asker in self._queued():
-            asker.queued = False
-            for read in asker.waiting:
-                if not read.done.done():
-                    read.done.set_exception(ReadInterrupted())
-            asker.waiting.clear()
-        self._quick.clear()
-        self._long.clear()
-        self._held_back.clear()
-        self.waiting = 0
-
-    # --- who waits --------------------------------------------------------------------------
-    def _asker(self) -> _Asker:
+    def asker(self) -> _Asker:
+        """Return the state of the connection whose request is being served."""
         key = ASKER.get()
         if key is None:
             return self._nobody
@@ -159,52 +132,34 @@ class ReadTurns:
             asker = self._askers[key] = _Asker(key)
         return asker
 
-    def _admit(self, read: _Read[Any]) -> None:
+    def add(self, read: _Read[Any]) -> None:
         asker = read.asker
-        if self.waiting >= MOST_WAITING:
-            longest = max(self._queued(), key=_queue_length)
-            if len(longest.waiting) <= len(asker.waiting) + 1:
-                raise TooManyRequests
-            refused = longest.waiting.pop()
-            self.waiting -= 1
-            if not refused.done.done():
-                refused.done.set_exception(TooManyRequests())
         asker.waiting.append(read)
         self.waiting += 1
         if not asker.queued:
             asker.clock_s = max(asker.clock_s, self._now_s)
             self._queue(asker)
 
-    def _queued(self) -> list[_Asker]:
+    def queued(self) -> list[_Asker]:
         return [*(one[2] for one in (*self._quick, *self._long)), *self._held_back]
+
+    def take_next(self) -> _Read[Any] | None:
+        """Remove and return the read whose turn it is; None if no read may start now."""
+        asker = self._next() if self.running < self.max_threads else None
+        if asker is None:
+            return None
+        read = asker.waiting.popleft()
+        self.waiting -= 1
+        self._now_s = asker.clock_s
+        asker.clock_s += asker.cost_s
+        if asker.waiting:
+            self._queue(asker)
+        return read
 
     def _queue(self, asker: _Asker) -> None:
         asker.queued = True
         heap = self._long if asker.is_long else self._quick
         heapq.heappush(heap, (asker.clock_s, next(self._ties), asker))
-
-    def _give_up(self, read: _Read[Any]) -> None:
-        try:
-            read.asker.waiting.remove(read)
-        except ValueError:
-            read.stop.wanted = True  # a thread has it
-        else:
-            self.waiting -= 1  # its asker keeps its place, perhaps for nothing
-
-    # --- who is served ----------------------------------------------------------------------
-    def _serve(self) -> None:
-        while self._idle:
-            asker = self._next()
-            if asker is None:
-                return
-            read = asker.waiting.popleft()
-            self.waiting -= 1
-            self._now_s = asker.clock_s
-            expected_s = asker.cost_s
-            asker.clock_s += expected_s
-            if asker.waiting:
-                self._queue(asker)
-            self._start(read, self._idle.popleft(), expected_s)
 
     def _next(self) -> _Asker | None:
         """Take the asker whose turn it is out of its queue."""
@@ -221,7 +176,7 @@ class ReadTurns:
                     break
                 heapq.heappop(heap)
         heap = quick
-        room = self._long_running < max(1, self._threads - 1)
+        room = self.long_running < max(1, self.max_threads - 1)
         if long and room and (not quick or long[0] < quick[0]):
             heap = long
         if not heap:
@@ -237,26 +192,132 @@ class ReadTurns:
             self._queue(asker)
             self._serve()
 
-    def _start(self, read: _Read[Any], worker: Worker, expected_s: float) -> None:
-        is_long = read.asker.is_long
-        self._long_running += is_long
+
+class ReadTurns:
+    """The reads of one database, waiting for its reader threads. Event loop only.
+
+    A thread has one read at a time, so what waits can still be put in another order or dropped.
+    """
+
+    def __init__(self, workers: Sequence[Worker]) -> None:
+        self._idle = deque(workers)
+        self._threads = len(workers)
+        self._users = {"": _User(self._threads, self._serve)}  # "": reads of no known user
+        self._now_s = 0.0  # the clock of the user that was served last
+        self._running: dict[_Read[Any], None] = {}
+        self.waiting = 0
+
+    async def run(self, job: Callable[[Stop], T]) -> T:
+        """Run ``job`` on a reader thread when it is its asker's turn; raise what it raises.
+
+        Cancelled while it waits it never begins; while it runs, ``Stop.wanted`` is set, which ends
+        its query. Raises TooManyRequests when too many wait, ReadInterrupted if ``close`` comes
+        first.
+        """
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        user = self._user()
+        read = _Read(user, job, done)
+        self._admit(read)
+        self._serve()
+        if self.waiting:
+            for one in self._running:
+                one.stop.others_wait = True
+        try:
+            return await done
+        except asyncio.CancelledError:
+            self._give_up(read)
+            raise
+
+    def close(self) -> None:
+        """Fail every read that has not begun with ReadInterrupted."""
+        for user in self._users.values():
+            for asker in user.queued():
+                while asker.waiting:
+                    self._refuse_last(asker, ReadInterrupted())
+
+    # --- who waits --------------------------------------------------------------------------
+    def _user(self) -> _User:
+        tenant = TENANT.get()
+        name = "" if tenant is None else tenant.user
+        user = self._users.get(name)
+        if user is None:
+            if len(self._users) >= MAX_IDLE_USERS:
+                known = self._users.items()
+                self._users = {key: one for key, one in known if one.waiting or one.running}
+            # A read cannot be preempted, so a named user leaves one thread to the others.
+            max_threads = max(1, self._threads - 1) if name else self._threads
+            user = self._users[name] = _User(max_threads, self._serve)
+        return user
+
+    def _admit(self, read: _Read[Any]) -> None:
+        user = read.user
+        if self.waiting >= MOST_WAITING:
+            largest = max(self._users.values(), key=attrgetter("waiting"))
+            if largest.waiting <= user.waiting + 1:
+                largest = user
+            longest = max(largest.queued(), key=_queue_length, default=read.asker)
+            if largest is user and len(longest.waiting) <= len(read.asker.waiting) + 1:
+                raise TooManyRequests
+            self._refuse_last(longest, TooManyRequests())
+        if not user.waiting:
+            user.clock_s = max(user.clock_s, self._now_s)
+        user.add(read)
+        self.waiting += 1
+
+    def _refuse_last(self, asker: _Asker, error: Exception) -> None:
+        refused = asker.waiting.pop()
+        refused.user.waiting -= 1
+        self.waiting -= 1
+        if not refused.done.done():
+            refused.done.set_exception(error)
+
+    def _give_up(self, read: _Read[Any]) -> None:
+        try:
+            read.asker.waiting.remove(read)
+        except ValueError:
+            read.stop.wanted = True  # a thread has it
+        else:
+            read.user.waiting -= 1
+            self.waiting -= 1  # its asker keeps its place, perhaps for nothing
+
+    # --- who is served ----------------------------------------------------------------------
+    def _serve(self) -> None:
+        while self._idle and self.waiting:
+            users: Iterable[_User] = self._users.values()
+            if len(self._users) > 1:
+                users = sorted((one for one in users if one.waiting), key=_PRIORITY)
+            read = next(filter(None, map(_User.take_next, users)), None)
+            if read is None:
+                return
+            self.waiting -= 1
+            self._now_s = max(self._now_s, read.user.clock_s)
+            self._start(read, self._idle.popleft())
+
+    def _start(self, read: _Read[Any], worker: Worker) -> None:
+        user, is_long, expected_s = read.user, read.asker.is_long, read.asker.cost_s
+        user.running += 1
+        user.long_running += is_long
         self._running[read] = None
         began_s = asyncio.get_running_loop().time()
 
-        def ended(result: asyncio.Future[Any]) -> None:
+        def free_thread() -> None:
             self._idle.append(worker)
             del self._running[read]
-            self._long_running -= is_long
-            read.asker.took(asyncio.get_running_loop().time() - began_s, expected_s)
+            user.running -= 1
+            user.long_running -= is_long
+
+        def ended(result: asyncio.Future[Any]) -> None:
+            free_thread()
+            taken_s = asyncio.get_running_loop().time() - began_s
+            read.asker.took(taken_s, expected_s)
+            user.clock_s += max(taken_s, LEAST_COST_S)
             _pass_on(result, read.done)
             self._serve()
 
         try:
             running = worker.run(read.run)
         except Exception as error:  # the worker is closed
-            self._idle.append(worker)
-            del self._running[read]
-            self._long_running -= is_long
+            free_thread()
             if not read.done.done():
                 read.done.set_exception(error)
         else:

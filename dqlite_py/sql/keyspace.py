@@ -12,17 +12,20 @@ from typing import Any, Final, TypeVar
 
 from dqlite_py.auth.refusals import PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
-from dqlite_py.errors import Compacted, FutureRevision
+from dqlite_py.errors import Compacted, FutureRevision, ReadInterrupted
 from dqlite_py.kv import indexes, leases, store
 from dqlite_py.kv.commands import Command, Kind
 from dqlite_py.kv.committed import CommittedReader
 from dqlite_py.kv.indexes import Index, evaluated, kept
 from dqlite_py.kv.machine import EtcdMachine
 from dqlite_py.kv.store import MAIN_SHIFT, TOMBSTONE, View
+from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.pb import sql_pb2
 from dqlite_py.replica.contract import ReplicaPort
 from dqlite_py.sqlite.offered import Offered, Wanted
+from dqlite_py.sqlite.readers import current_stop
 from dqlite_py.sqlite.statements import Row, Value
+from dqlite_py.system.time_slices import wait_for_slice
 
 T = TypeVar("T")
 KEYSPACE: Final = "etcd"  # the name of that database
@@ -60,6 +63,7 @@ class KeyspaceTables:
         Raises Compacted or FutureRevision for what ``kv_at`` was asked for, or RequestTimeout.
         """
         state.require_user(caller)
+        tenant = Tenant(caller.name if caller else "", KEYSPACE)
 
         def may_read(key: bytes) -> bool:
             try:
@@ -72,16 +76,17 @@ class KeyspaceTables:
             allowed = None if state.is_root(caller) else may_read
             present = indexes.load(view.session)
             tables: dict[str, Offered] = {
-                "kv": _Keys(view, allowed, present),
-                "kv_at": _KeysAt(view, allowed, present),
-                "kv_history": _History(view, allowed, present),
+                "kv": _Keys(view, allowed, present, tenant),
+                "kv_at": _KeysAt(view, allowed, present, tenant),
+                "kv_history": _History(view, allowed, present, tenant),
                 "indexes": _Indexes(present),
                 "leases": _Leases(view, allowed),
                 "members": _Members(self._replica),
             }
             return query(tables), view.revision
 
-        return await self._reader.read(run, inline=False, gated=True)
+        with charged_to(tenant):  # selects the reader threads that etcd's API does not use
+            return await self._reader.read(run, inline=False, gated=True)
 
     async def change(self, sql: str, caller: Caller | None) -> int:
         """Make or drop an index; return the revision, which stays as it is.
@@ -106,8 +111,11 @@ class _Keys:
     _statement = _LIVE
     _indexed = _INDEXED + _IS_LIVE
 
-    def __init__(self, view: View, may_read: MayRead | None, present: Iterable[Index]) -> None:
+    def __init__(
+        self, view: View, may_read: MayRead | None, present: Iterable[Index], tenant: Tenant
+    ) -> None:
         self._view = view
+        self._tenant = tenant
         self._may_read = may_read
         self.indexes: Mapping[str, str] = {index.table: index.expression for index in present}
 
@@ -118,9 +126,14 @@ class _Keys:
     def _found(self, wanted: Wanted, bound: int) -> Iterator[Row]:
         sql, bindings = self._select(wanted)
         may_read, with_json = self._may_read, "json" in wanted.columns
+        stop, tenant = current_stop(), self._tenant.name
         for key, number, created, version, lease, value, *found in self._view.session.execute(
             sql, (bound, *bindings)
         ):
+            # These rows are made in Python, so SQLite's progress handler runs too seldom.
+            wait_for_slice(tenant)
+            if stop.is_due():
+                raise ReadInterrupted
             if may_read is None or may_read(key):
                 shown = _json(value) if with_json else None
                 row = self._row(_text(key), _text(value), shown, number, created, version, lease)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from dqlite_py.records import dataclass
 from dqlite_py.sqlite.statements import INTERRUPTED, StatementError
+from dqlite_py.system.time_slices import wait_for_slice
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,21 +25,31 @@ class SqlLimits:
 
 
 class Work:
-    """What a thread does for statements, by the time that it has had a processor."""
+    """What a thread does for statements, by the time that it has had a processor.
 
-    __slots__ = ("_ends_s", "_limit_s", "_used_s", "stopped")
+    The thread may sleep in each method until its tenant has the next time slice.
+    """
+
+    __slots__ = ("_ends_s", "_limit_s", "_tenant", "_used_s", "stopped")
 
     def __init__(
-        self, asked_ms: int, limit_s: float, used_s: Callable[[], float] = time.thread_time
+        self,
+        asked_ms: int,
+        limit_s: float,
+        used_s: Callable[[], float] = time.thread_time,
+        *,
+        tenant: str = "",
     ) -> None:
         """``asked_ms`` is what the client allows, 0 for ``limit_s``; ``used_s`` asks the thread."""
         self._limit_s = min(asked_ms / 1000 or limit_s, limit_s)
         self._used_s = used_s
+        self._tenant = tenant
         self._ends_s: float | None = 0.0
         self.stopped = False  # (any thread) set when nobody wants it any more
 
     def begin(self) -> None:
         """Count from now on; called by the thread that works."""
+        wait_for_slice(self._tenant)
         self._ends_s = self._used_s() + self._limit_s
 
     def begin_when_asked(self) -> None:
@@ -46,6 +57,7 @@ class Work:
 
         Most requests end before. To ask the system costs as much as a part of a small write.
         """
+        wait_for_slice(self._tenant)
         self._ends_s = None
 
     def is_over(self) -> bool:
@@ -53,6 +65,8 @@ class Work:
         if self._ends_s is None:
             self.begin()
             return self.stopped
+        if not self.stopped:
+            wait_for_slice(self._tenant)
         return self.stopped or self._used_s() > self._ends_s
 
     def why(self, error: StatementError) -> StatementError:

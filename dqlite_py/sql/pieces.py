@@ -5,6 +5,9 @@ the first rows need not compete with the last for the processor. Then it goes on
 client has not taken stays in memory as long as it fits, and goes through a file otherwise. So a
 query ends soon, and keeps nobody's pages in the WAL, however slow its client. The thread packs each
 row as it finds it: the event loop has nothing to do for one.
+
+The memory is charged to the query's tenant (``admission``). When the tenant's share is used up,
+rows go through the file in small pieces.
 """
 
 from __future__ import annotations
@@ -19,14 +22,17 @@ from typing import Any, Final
 import msgpack
 
 from dqlite_py.errors import NotCapable, ReadInterrupted, ReadOvertaken
+from dqlite_py.loop.tenants import charged_to
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.directory import Flow
 from dqlite_py.replica.export import Spool
 from dqlite_py.sql import values
+from dqlite_py.sql.admission import Admission, Ticket
 from dqlite_py.sql.limits import Work
 from dqlite_py.sql.machine import refusal
 from dqlite_py.sqlite.statements import INTERRUPTED, TOO_LARGE, Row, StatementError, Statements
 from dqlite_py.sqlite.touched import Tables
+from dqlite_py.system import time_slices
 
 FIRST_BYTES: Final = 8 << 10  # of the first piece; each may have twice as much as the one before
 PIECE_BYTES: Final = 128 << 10
@@ -49,6 +55,7 @@ BROKE_OFF: Final = refusal(
     "interrupted: the rows broke off, read again; the server needed the room for writes, or has "
     "followed another leader",
 )
+_LARGE_PIECE_BYTES: Final = 32 << 10  # is charged when it is read back from the file
 _ANY_SIZE: Final = 1 << 62
 _ARRAY: Final = struct.Struct(">BI")  # MessagePack's header of an array of any length
 _ARRAY_32: Final = 0xDD
@@ -68,15 +75,25 @@ class Pieces:
         now_s: Callable[[], float],
         pause: Callable[[float], None],
         limit_s: float,
+        admission: Admission,
+        ticket: Ticket,
     ) -> None:
-        """``pause`` lets a reader's thread sleep; see ``SqlLimits.query_s`` for ``limit_s``."""
+        """``pause`` lets a reader's thread sleep; see ``SqlLimits.query_s`` for ``limit_s``.
+
+        ``close`` releases ``ticket``.
+        """
+        self.tenant = tenant = ticket.tenant
+        self._ticket = ticket
+        self._memory = admission.memory_for_rows(tenant)
+        self._unspooled = admission.unspooled_rows
+        self._unspooled_bytes = 0  # taken from that quota for the piece that is being sent
         self.version = 0  # of the database, as it was read
         self._request = request
         self._spool = spool
         self._now_s = now_s
         self._pause = pause
         self._pauses_s_left = PAUSES_S_MAX
-        self._work = Work(request.timeout_ms, limit_s)
+        self._work = Work(request.timeout_ms, limit_s, tenant=tenant.name)
         self._flow: Flow | None = None
         self._closed = False
         # Of the loop: the query, and whether something has come of it.
@@ -95,6 +112,7 @@ class Pieces:
         self._pack: Callable[[Any], bytes] = msgpack.Packer().pack
         self._open: list[bytes] = []  # the rows of the piece that gets the next one
         self._piece_bytes = FIRST_BYTES
+        self._max_piece_bytes = PIECE_BYTES
         self._rows_left = request.max_rows
         self._found_bytes = self._file_bytes = 0
         self._let_go_s = -math.inf  # of a piece, last
@@ -128,8 +146,9 @@ class Pieces:
                 if size_bytes > self._piece_bytes:
                     del packed  # it is in the piece
                     size_bytes = 0
-                    self._piece_bytes = min(2 * self._piece_bytes, PIECE_BYTES)
+                    self._piece_bytes = min(2 * self._piece_bytes, self._max_piece_bytes)
                     self._let_go(self._now_s())
+                    time_slices.wait_for_slice(self.tenant.name)
 
         try:
             result = statements.run(sql or statement.sql, values.parameters(statement), take)
@@ -159,6 +178,7 @@ class Pieces:
     def _restart(self) -> None:
         """Begin anew, which nobody has seen anything of."""
         self._queue.clear()
+        self._memory.release_all()
         self._put_bytes, self._put_files = self._taken_bytes, self._taken_files
         self._columns, self._error = [], None
         self._open.clear()
@@ -200,9 +220,11 @@ class Pieces:
         size_bytes = len(data)
         self._found_bytes += size_bytes
         if self._has_room(size_bytes):
-            self._put_bytes += size_bytes
-            self._queue.append((data, size_bytes))
-            return
+            if self._memory.try_add(size_bytes):
+                self._put_bytes += size_bytes
+                self._queue.append((data, size_bytes))
+                return
+            self._max_piece_bytes = self._piece_bytes = FIRST_BYTES
         if self._put_files == self._taken_files:
             self._spool.restart()
             self._file_bytes = 0
@@ -233,6 +255,7 @@ class Pieces:
         while len(self._queue) > min(self._taken, AHEAD_MAX) and self._pauses_s_left > 0:
             if self._closed or flow.is_in_the_way:
                 return
+            time_slices.release_slice()
             self._pause(pause_s)
             self._pauses_s_left -= pause_s
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
@@ -243,7 +266,8 @@ class Pieces:
 
         It returns the index of what it saw. Raises what it raises.
         """
-        self._query = asyncio.ensure_future(query)
+        with charged_to(self.tenant):
+            self._query = asyncio.ensure_future(query)
         self._query.add_done_callback(self._ended)
         await self._news.wait()
         flow = self._flow
@@ -285,6 +309,7 @@ class Pieces:
         async for packed in self._packed():
             if self._request.packs_rows:
                 message.packed_rows = packed
+                del packed  # the message has a copy, and the client may be slow
                 yield message
                 await asyncio.sleep(0)
                 message, is_first = pb.QueryResponse(), False
@@ -315,12 +340,26 @@ class Pieces:
                 if isinstance(place, bytes):
                     self._taken_bytes += size_bytes
                     yield place
+                    self._memory.release(size_bytes)
                 else:
-                    data = await self._spool.read(place, size_bytes)
-                    self._taken_files += 1
-                    yield data
+                    yield await self._unspool(place, size_bytes)
+                    self._release_unspooled()
             if not ended:
                 await self._news.wait()
+
+    async def _unspool(self, offset: int, size_bytes: int) -> bytes:
+        """Read a piece back from the file; a large one waits until there is memory for it."""
+        if size_bytes > _LARGE_PIECE_BYTES:
+            await self._unspooled.wait_and_take(self.tenant, size_bytes)
+            self._unspooled_bytes = size_bytes
+        data = await self._spool.read(offset, size_bytes)
+        self._taken_files += 1
+        return data
+
+    def _release_unspooled(self) -> None:
+        size_bytes, self._unspooled_bytes = self._unspooled_bytes, 0
+        if size_bytes:
+            self._unspooled.give_back(self.tenant, size_bytes)
 
     def _interrupted(self) -> StatementError | None:
         """Return why the query ended before its rows did; raise what was worse."""
@@ -338,3 +377,6 @@ class Pieces:
             self._query.cancel()
         self._queue.clear()
         self._spool.close()
+        self._memory.close()
+        self._release_unspooled()
+        self._ticket.close()

@@ -27,12 +27,14 @@ NEEDS_LEADER: Final = refusal(
 )
 
 
-def read(session: object, request: pb.QueryRequest, version: int) -> tuple[pb.QueryResponse, bool]:
+def read(
+    session: object, request: pb.QueryRequest, version: int, tenant: str
+) -> tuple[pb.QueryResponse, bool]:
     """(reader) Return the whole answer, or say that it is none for one message from here.
 
     And whether it was soon there: SQLite can not always be interrupted, as in count(*) of a table.
     """
-    work = Work(0, SHORT_S)
+    work = Work(0, SHORT_S, tenant=tenant)
     work.begin()
     response = read_all(session, request, version, work.is_over, SHORT_BYTES)
     if response is None or response.error.code in {INTERRUPTED, TOO_LARGE}:
@@ -41,10 +43,10 @@ def read(session: object, request: pb.QueryRequest, version: int) -> tuple[pb.Qu
 
 
 def read_together(
-    session: object, request: pb.QueryRequest, version: int, limit_s: float
+    session: object, request: pb.QueryRequest, version: int, tenant: str, limit_s: float
 ) -> tuple[pb.QueryResponse, bool]:
     """(reader) Return the answers to the statement and to all others of the request."""
-    work, left_bytes = Work(request.timeout_ms, limit_s), TOGETHER_BYTES
+    work, left_bytes = Work(request.timeout_ms, limit_s, tenant=tenant), TOGETHER_BYTES
     work.begin()
     found = []
     for statement in (request.statement, *request.more):

@@ -25,6 +25,7 @@ from dqlite_py.errors import (
     RequestTooLarge,
 )
 from dqlite_py.loop.answers import Answer
+from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import ReplicaPort, Session
 from dqlite_py.replica.export import DatabaseCopy
@@ -39,6 +40,7 @@ from dqlite_py.sql.access import (
     require_write,
     write_grant,
 )
+from dqlite_py.sql.admission import Admission, mark_connection, tenant_of
 from dqlite_py.sql.clients import Clients
 from dqlite_py.sql.feed import Feeds
 from dqlite_py.sql.keyspace import KEYSPACE, KeyspaceTables
@@ -52,6 +54,7 @@ from dqlite_py.sql.transactions import Conversation, Transactions
 from dqlite_py.sqlite import change_log
 from dqlite_py.sqlite.matching import with_indexes
 from dqlite_py.sqlite.offered import Offered, offering
+from dqlite_py.sqlite.readers import stop_with_current_read
 from dqlite_py.sqlite.statements import (
     ERROR,
     MISUSE,
@@ -98,6 +101,7 @@ class SqlService:
         # On the leader, by database and key; one that is sent again runs behind the first.
         self._running: dict[tuple[str, str], list[Work]] = {}
         self._pause = pause
+        self.admission = Admission()
         self._freshness = Freshness(replica, now_s)
         self.feeds = Feeds(replica, book)
         self._short = ShortQueries(replica, now_s, lambda: book.is_off)
@@ -127,14 +131,23 @@ class SqlService:
         """Run statements in one transaction on the leader; answer once it is committed.
 
         A refused statement is part of the answer. Raises DatabaseNotFound, InvalidKey, an
-        AuthRefusal, or OutcomeUnknown, after which only a request with a key may be repeated.
+        AuthRefusal, TooManyRequests, or OutcomeUnknown, after which only a request with a key may
+        be repeated.
         """
+        mark_connection(caller, request.database)
+        size_bytes = request.ByteSize()
+        with self.admission.admit(caller, request.database, size_bytes):
+            return await self._execute(request, caller, size_bytes)
+
+    async def _execute(
+        self, request: pb.ExecuteRequest, caller: Caller | None, size_bytes: int
+    ) -> pb.ExecuteResponse:
         try:
             if request.database == KEYSPACE:
                 return await self._change_keyspace(request.statements, caller)
             if self._replica.is_leader:
                 try:
-                    return await self._execute_here(request, caller, request.ByteSize())
+                    return await self._execute_here(request, caller, size_bytes)
                 except (NotLeader, DatabaseNotFound, PermissionDenied):
                     pass  # nothing has happened; ``call_leader`` confirms who leads
             payload = msgpack.packb([caller, request.SerializeToString()])
@@ -170,7 +183,9 @@ class SqlService:
     async def _serve_execute(self, payload: bytes) -> bytes:
         caller, data = msgpack.unpackb(payload)
         request = pb.ExecuteRequest.FromString(data)
-        response = await self._execute_here(request, packed_caller(caller), len(data))
+        caller = packed_caller(caller)
+        with self.admission.admit(caller, request.database, len(data)):
+            response = await self._execute_here(request, caller, len(data))
         index = self._replica.applied_index.to_bytes(_INDEX_BYTES, "big")
         packed: bytes = response.SerializeToString()
         return index + packed
@@ -184,7 +199,8 @@ class SqlService:
             state = await self._book.known()
             require_write(state, caller, database)
             sees_rows = may_read(state, caller, database)
-        work = Work(request.timeout_ms, self._limits.statements_s)
+        tenant = tenant_of(caller, database)
+        work = Work(request.timeout_ms, self._limits.statements_s, tenant=tenant.name)
         asked = Asked(request, work, sees_rows, self._kept_bytes(request.statements))
         named = database, request.idempotency_key
         if named[1]:
@@ -253,8 +269,10 @@ class SqlService:
         DatabaseNotFound, an AuthRefusal, CopyRefused if the disk has no room for what the client
         has not taken, or what ``barrier`` raises.
         """
+        mark_connection(caller, request.database)
         spool, limit_s = self._replica.databases.spool(), self._limits.query_s
-        found = Pieces(request, spool, self._now_s, self._pause, limit_s)
+        ticket = self.admission.admit(caller, request.database, request.ByteSize())
+        found = Pieces(request, spool, self._now_s, self._pause, limit_s, self.admission, ticket)
         try:
             await self._query(request, caller, found)
         except BaseException:
@@ -264,13 +282,15 @@ class SqlService:
 
     def read(self, request: pb.QueryRequest, caller: Caller | None) -> Awaitable[pb.QueryResponse]:
         """Answer a query like ``query`` if its answer is short and soon there; say so otherwise."""
+        mark_connection(caller, request.database)
         level = request.consistency
         if level == pb.BOUNDED or not (self._book.is_off and self._short.takes(request)):
-            return self._read(request, caller, self._fresh(request))
+            return self._read(request, caller, partial(self._fresh, request))
         passed = self._replica.barrier() if level == pb.LINEARIZABLE else None
         if not isinstance(passed, Answer | None):
-            return self._read(request, caller, passed)
-        return self._short.ask(request, passed, partial(self._read, request, caller, passed))
+            return self._read(request, caller, lambda: passed)
+        otherwise = partial(self._read, request, caller, lambda: passed)
+        return self._short.ask(request, passed, otherwise)
 
     def read_encoded(
         self, message: bytes, _call: object = None
@@ -280,26 +300,36 @@ class SqlService:
         if request.consistency == pb.LOCAL:
             answer = self._short.now(request)
             if answer is not None:
+                mark_connection(None, request.database)
                 return answer
         return self.read(request, None)
 
     async def _read(
-        self, request: pb.QueryRequest, caller: Caller | None, fresh: Awaitable[None] | None
+        self,
+        request: pb.QueryRequest,
+        caller: Caller | None,
+        catch_up: Callable[[], Awaitable[None] | None],
     ) -> pb.QueryResponse:
         """Run it on a reader's thread, once it is as new as asked."""
-        if fresh is not None:
-            await fresh
+        with self.admission.admit(caller, request.database, request.ByteSize()) as tenant:
+            if (fresh := catch_up()) is not None:
+                await fresh
+            return await self._read_admitted(request, caller, tenant)
+
+    async def _read_admitted(
+        self, request: pb.QueryRequest, caller: Caller | None, tenant: Tenant
+    ) -> pb.QueryResponse:
         if request.database == KEYSPACE:
             return pb.QueryResponse(unfinished=True)
         book = self._book
         before = book.state if book.is_off else await book.known()
         require_query(before, caller, request)
         version = self._version(request.database)
-        query = partial(reads.read, request=request, version=version)
+        query = partial(reads.read, request=request, version=version, tenant=tenant.name)
         if request.more:
-            limit_s = self._limits.query_s
-            query = partial(reads.read_together, request=request, version=version, limit_s=limit_s)
-        found, newest = await self._replica.databases.read(request.database, query)
+            query = partial(reads.read_together, **query.keywords, limit_s=self._limits.query_s)
+        with charged_to(tenant):
+            found, newest = await self._replica.databases.read(request.database, query)
         response, is_short = found
         if not (book.is_off and before is book.state):
             require_query(await book.known(), caller, request)
@@ -351,8 +381,14 @@ class SqlService:
     async def _serve_read(self, payload: bytes) -> bytes:
         caller, data = msgpack.unpackb(payload)
         request = pb.QueryRequest.FromString(data)
-        require_read(await self._book.known(), packed_caller(caller), request.database)
-        databases, work = self._replica.databases, Work(request.timeout_ms, self._limits.query_s)
+        caller = packed_caller(caller)
+        require_read(await self._book.known(), caller, request.database)
+        with self.admission.admit(caller, request.database, len(data)) as tenant:
+            return await self._read_as_leader(request, tenant)
+
+    async def _read_as_leader(self, request: pb.QueryRequest, tenant: Tenant) -> bytes:
+        databases = self._replica.databases
+        work = Work(request.timeout_ms, self._limits.query_s, tenant=tenant.name)
         # Before its first write this leader sees to the indexes.
         await databases.submit(request.database, Asked(pb.ExecuteRequest()), 0)
         await self._freshness.newest()
@@ -362,7 +398,8 @@ class SqlService:
             work.begin()
             return reads.read_all(session, request, version, work.is_over, _LEADERS_ANSWER_BYTES)
 
-        response, newest = await databases.read(request.database, query)
+        with charged_to(tenant):
+            response, newest = await databases.read(request.database, query)
         if response is None:
             raise NotLeader  # any more: another version has taken over meanwhile
         response.version = 2 * newest
@@ -374,6 +411,7 @@ class SqlService:
     ) -> None:
         def run(tables: Mapping[str, Offered]) -> None:
             with offering(tables) as session:
+                stop_with_current_read(session)
                 found.run(session, sql=with_indexes(request.statement.sql, tables))
 
         while True:
@@ -392,8 +430,13 @@ class SqlService:
         """
         if not local:
             await self._freshness.newest()
-        require_read(await self._book.known(), caller, name)
-        return await self._replica.databases.copy(name)
+        state = await self._book.known()
+        require_read(state, caller, name)
+        if state.enabled and state.is_root(caller):
+            return await self._replica.databases.copy(name)
+        mark_connection(caller, name)
+        with charged_to(tenant_of(caller, name)):
+            return await self._replica.databases.copy(name)
 
     # --- databases --------------------------------------------------------------------------
     async def create(self, request: pb.CreateDatabaseRequest) -> pb.CreateDatabaseResponse:

@@ -6,6 +6,7 @@ No locks: taking a connection is one ``deque.popleft``, which is atomic, so whoe
 from __future__ import annotations
 
 import math
+import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
@@ -29,16 +30,42 @@ class Stop:
 
     A ``spared`` one is not interrupted for its age alone, up to ``SPARED_S_MAX``. ``interrupted``
     tells that one was, for whatever reason, after it had begun. ``others_wait`` for its thread: it
-    should wait for nobody.
+    should wait for nobody. A query for which ``must_yield`` returns True interrupts itself.
     """
 
-    __slots__ = ("interrupted", "others_wait", "spared", "wanted")
+    __slots__ = ("interrupted", "must_yield", "others_wait", "spared", "wanted")
 
     def __init__(self) -> None:
         self.wanted = False
         self.others_wait = False
         self.spared = False
         self.interrupted = False
+        self.must_yield: Callable[[], bool] = bool
+
+    def is_due(self) -> bool:
+        """(reader) Tell whether the query has to end now."""
+        if self.must_yield():
+            self.interrupted = True
+        return self.wanted or self.interrupted
+
+
+class _CurrentRead(threading.local):
+    stop: Stop | None = None
+
+
+_CURRENT = _CurrentRead()
+
+
+def current_stop() -> Stop:
+    """(reader) Return the ``Stop`` of the read that this thread is running."""
+    assert _CURRENT.stop is not None
+    return _CURRENT.stop
+
+
+def stop_with_current_read(session: object) -> None:
+    """(reader) Interrupt the statements of a second connection when this thread's read is."""
+    assert isinstance(session, apsw.Connection)
+    session.set_progress_handler(current_stop().is_due, LOOK_STEPS, id=Stop)
 
 
 class Streamed:
@@ -67,7 +94,7 @@ class _Reader:
     def is_stopped(self) -> bool:
         """Whether nobody wants the query any more, or it is late."""
         if self.stop is not None:
-            return self.stop.wanted
+            return self.stop.is_due()
         return self._clock is not None and self._clock.now_s() > self.ends_s
 
 
@@ -110,7 +137,7 @@ class ReaderPool:
                 raise ReadInterrupted if self._closed or self.paused else TooManyRequests from None
             reader = taken[0]
             reader.since_s = 0.0 if self._clock is None else self._clock.now_s()
-            reader.stop = stop
+            reader.stop = _CURRENT.stop = stop
             if isinstance(query, Streamed):
                 query.begins(stop)
             reader.ends_s = reader.since_s + ALONE_S_MAX if first_step is None else math.inf

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from dqlite_py.errors import ServerStopped, TooManyRequests
+from dqlite_py.system import time_slices
 
 T = TypeVar("T")
 
@@ -131,10 +132,14 @@ class ThreadWorker:
         return not self._thread.is_alive()
 
     def _serve(self) -> None:
+        time_slices.enroll_thread()
         while (item := self._jobs.get()) is not None:
             future, job = item
             try:
-                result = job()
+                try:
+                    result = job()
+                finally:
+                    time_slices.release_slice()
             except BaseException as error:  # the waiting coroutine must learn of it
                 self._outbox.post(self._failed, future, error)
             else:

@@ -1,0 +1,143 @@
+"""Admission control: the memory that all SQL requests and results of a member may hold together.
+
+Each limit is a ``FairQuota``, so a tenant that reaches it leaves room for the others. None of this
+memory is shared with etcd's API.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import Final
+
+from dqlite_py.auth.state import Caller
+from dqlite_py.errors import TooManyRequests
+from dqlite_py.loop.askers import ASKER, Client
+from dqlite_py.loop.tenants import FairQuota, Tenant
+
+REQUESTS_BYTES = 48 << 20
+REQUEST_OVERHEAD_BYTES: Final = 16 << 10
+"""Charged for each request. It also keeps the requests that a member forwards to the leader at
+3,072, which leaves a quarter of ``TransportLimits.calls_in_flight`` to etcd's writes."""
+WRITE_RESULTS_BYTES = 32 << 20  # waiting for their commit
+BUFFERED_ROWS_BYTES = 16 << 20  # beyond it, rows wait for their clients in files
+UNSPOOLED_ROWS_BYTES = 16 << 20  # large chunks that were read back from these files
+SMALL_RESULT_BYTES: Final = 16 << 10  # covered by the overhead of its request
+MAX_FEEDS = 4096
+
+
+def tenant_of(caller: Caller | None, database: str) -> Tenant:
+    """Return the tenant to which a request is charged."""
+    return Tenant(caller.name if caller else "", database)
+
+
+def mark_connection(caller: Caller | None, database: str) -> None:
+    """Record that the current client connection carries SQL, so that it yields to etcd clients."""
+    client = ASKER.get()
+    if isinstance(client, Client) and client.tenant is None:
+        client.set_tenant(tenant_of(caller, database).name)
+
+
+class Ticket:
+    """An admitted request. Release it by ``with`` or ``close``. Event loop only."""
+
+    __slots__ = ("_amount", "_quota", "tenant")
+
+    def __init__(self, quota: FairQuota, tenant: Tenant, amount: int) -> None:
+        """Raises TooManyRequests if the tenant has used up its share."""
+        quota.take(tenant, amount)
+        self._quota, self.tenant, self._amount = quota, tenant, amount
+
+    def __enter__(self) -> Tenant:
+        return self.tenant
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Release the request's share; further calls do nothing."""
+        amount, self._amount = self._amount, 0
+        if amount:
+            self._quota.give_back(self.tenant, amount)
+
+
+class ResultMemory:
+    """The memory that one request's results hold. Thread-safe.
+
+    Small results are not charged, so they never fail or need the disk.
+    """
+
+    __slots__ = ("_charged_bytes", "_held_bytes", "_is_closed", "_lock", "_quota", "_tenant")
+
+    def __init__(self, quota: FairQuota, lock: threading.Lock, tenant: Tenant) -> None:
+        """``lock`` guards ``quota``."""
+        self._quota, self._lock, self._tenant = quota, lock, tenant
+        self._held_bytes = self._charged_bytes = 0
+        self._is_closed = False
+
+    def try_add(self, size_bytes: int) -> bool:
+        """Reserve more memory; return False if the tenant has used up its share."""
+        with self._lock:
+            held_bytes = self._held_bytes + size_bytes
+            due_bytes = held_bytes - SMALL_RESULT_BYTES - self._charged_bytes
+            if due_bytes > 0:
+                if self._is_closed or not self._quota.try_take(self._tenant, due_bytes):
+                    return False
+                self._charged_bytes += due_bytes
+            self._held_bytes = held_bytes
+            return True
+
+    def require(self, size_bytes: int) -> None:
+        """Reserve memory for the request's only result; raise TooManyRequests if there is none."""
+        if size_bytes > SMALL_RESULT_BYTES:
+            self.release_all()  # a batch may run a request again
+            if not self.try_add(size_bytes):
+                raise TooManyRequests
+
+    def release(self, size_bytes: int) -> None:
+        """Release a part of the memory."""
+        with self._lock:
+            self._held_bytes = max(0, self._held_bytes - size_bytes)
+            freed_bytes = self._charged_bytes - max(0, self._held_bytes - SMALL_RESULT_BYTES)
+            if freed_bytes:
+                self._charged_bytes -= freed_bytes
+                self._quota.give_back(self._tenant, freed_bytes)
+
+    def release_all(self) -> None:
+        """Release all of the memory."""
+        self.release(self._held_bytes)
+
+    def close(self) -> None:
+        """Release all of the memory, and refuse a thread that is still at work any more of it."""
+        with self._lock:
+            self._is_closed = True
+        if self._charged_bytes:
+            self.release_all()
+
+
+class Admission:
+    """The quotas of one member. Event loop only."""
+
+    def __init__(self) -> None:
+        self.requests = FairQuota(REQUESTS_BYTES)
+        self.feeds = FairQuota(MAX_FEEDS)
+        self.write_results = FairQuota(WRITE_RESULTS_BYTES)
+        self.buffered_rows = FairQuota(BUFFERED_ROWS_BYTES)
+        self.unspooled_rows = FairQuota(UNSPOOLED_ROWS_BYTES)
+        self._lock = threading.Lock()
+
+    def admit(self, caller: Caller | None, database: str, size_bytes: int) -> Ticket:
+        """Admit a request of this size. Raises TooManyRequests, which clients may retry."""
+        amount = size_bytes + REQUEST_OVERHEAD_BYTES
+        return Ticket(self.requests, tenant_of(caller, database), amount)
+
+    def admit_feed(self, caller: Caller | None, database: str) -> Ticket:
+        """Admit a change feed. Raises TooManyRequests."""
+        return Ticket(self.feeds, tenant_of(caller, database), 1)
+
+    def memory_for_write(self, tenant: Tenant) -> ResultMemory:
+        """Return the account for the result of one write; the caller closes it."""
+        return ResultMemory(self.write_results, self._lock, tenant)
+
+    def memory_for_rows(self, tenant: Tenant) -> ResultMemory:
+        """Return the account for the buffered rows of one query; the caller closes it."""
+        return ResultMemory(self.buffered_rows, self._lock, tenant)
