@@ -353,7 +353,7 @@ def _clients(parts: Measured) -> Sources:
         "dqlite_client_connections": lambda: len(clients.connections),
         "dqlite_client_connections_ended_total": lambda: counts.connections_ended,
         "dqlite_client_unsent_bytes": lambda: clients.connections.unsent_bytes,
-        "dqlite_client_held_back_total": lambda: clients.connections.untaken.held_back,
+        "dqlite_client_held_back_total": lambda: clients.connections.held_back,
         "dqlite_tls_handshakes_refused_total": lambda: counts.handshakes_refused,
     }
 

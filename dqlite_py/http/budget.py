@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from dqlite_py.loop.askers import ASKER, Client
+
 
 class Holder(Protocol):
     """An incomplete request that holds bytes."""
@@ -16,14 +18,16 @@ class Budget:
     """What may be held of incomplete requests, over all connections.
 
     When nothing is left, who has held something for the longest time gives way: a client that
-    leaves its requests incomplete can not keep the others from making theirs.
+    leaves its requests incomplete can not keep the others from making theirs. Requests on
+    the connections of tenants give way before all others.
     """
 
-    __slots__ = ("_holders", "_left_bytes")
+    __slots__ = ("_holders", "_left_bytes", "_of_tenants")
 
     def __init__(self, size_bytes: int) -> None:
         self._left_bytes = size_bytes
         self._holders: dict[Holder, None] = {}  # the oldest first
+        self._of_tenants: dict[Holder, None] = {}
 
     @property
     def left_bytes(self) -> int:
@@ -36,16 +40,21 @@ class Budget:
         Nothing is reserved then, and what it held before is still its own to give back.
         """
         while size_bytes > self._left_bytes:
-            oldest = next(iter(self._holders), holder)
+            has_other_tenants = len(self._of_tenants) > (holder in self._of_tenants)
+            oldest = next(iter(self._of_tenants if has_other_tenants else self._holders), holder)
             if oldest is holder:
                 return False
             oldest.give_way()
-            self._holders.pop(oldest, None)
+            self.forget(oldest)
         self._left_bytes -= size_bytes
-        if size_bytes > 0:
-            self._holders.setdefault(holder)
+        if size_bytes > 0 and holder not in self._holders:
+            self._holders[holder] = None
+            client = ASKER.get()
+            if isinstance(client, Client) and client.tenant is not None:
+                self._of_tenants[holder] = None
         return True
 
     def forget(self, holder: Holder) -> None:
         """Take note that ``holder`` holds nothing any more."""
         self._holders.pop(holder, None)
+        self._of_tenants.pop(holder, None)

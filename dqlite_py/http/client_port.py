@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import field
 from enum import Enum
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from dqlite_py.http.connections import (
@@ -390,6 +391,9 @@ class _Http1:
         setting = port.h2
         web = within_budget(setting.web, setting.grpc.budget)
         self.protocol = Http1Protocol(web, port.h1, port.owner, setting.web_failed, secure, self)
+        self.protocol.turns = port.connections.tenant_turns
+        asker = self.protocol.asker
+        asker.on_tenant = partial(port.connections.assign, self, asker)
 
     @property
     def asked(self) -> bool:

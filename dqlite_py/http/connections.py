@@ -9,6 +9,7 @@ from operator import itemgetter
 from typing import Any, Protocol
 
 from dqlite_py.http.h2.frames import ErrorCode
+from dqlite_py.http.tenants import ByTenant, TenantTurns
 from dqlite_py.http.turns import Turns
 from dqlite_py.loop.askers import Client
 from dqlite_py.records import dataclass
@@ -24,6 +25,7 @@ class Ending(Enum):
     TOO_MANY = "too many connections"
     TOO_MANY_OF_ADDRESS = "too many connections from one address"
     MADE_ROOM = "idle for longer than all others from its address, which are many"
+    TENANT_EVICTED = "too many connections, and this user or database has the most"
 
 
 class ServedConnection(Protocol):
@@ -53,24 +55,29 @@ class ConnectionLimits:
 
     One more from an address that has all that it may takes the place of the oldest that has never
     asked for anything, else of the one that is idle for the longest time: whoever holds
-    connections open for nothing does not shut out others behind the same address.
+    connections open for nothing does not shut out others behind the same address. At either
+    limit, the tenant with the most connections loses one before any other client is turned away.
     """
 
     connections: int = 10_000
     connections_of_address: int = 5_000  # an apiserver opens one for each kind of resource
     unsent_bytes: int = 256 * 1024 * 1024  # of answers whose clients open no window, in sum
     untaken_bytes: int = 64 * 1024 * 1024  # of them, whole ones: see ``Untaken``
+    # Of the unsent bytes, those of tenants. The largest connection does not count, so that one
+    # huge row can be sent.
+    tenants_unsent_bytes: int = 32 * 1024 * 1024
 
 
 class _OfAddress:
     """The connections of one address."""
 
-    __slots__ = ("known", "quiet")
+    __slots__ = ("known", "quiet", "tenants")
 
     def __init__(self) -> None:
         # Had asked for nothing when they were last looked at, the oldest first, and the others.
         self.quiet: dict[ServedConnection, None] = {}
         self.known: dict[ServedConnection, None] = {}
+        self.tenants: ByTenant[ServedConnection] = ByTenant()
 
     def __len__(self) -> int:
         return len(self.quiet) + len(self.known)
@@ -81,17 +88,20 @@ class _OfAddress:
         else:
             del self.known[connection]
 
-    def longest_idle(self) -> ServedConnection | None:
-        """Return who has the least need of its place; None if all are at work.
+    def count_quiet(self) -> int:
+        """Return how many there are from the oldest that has made no request on.
 
         Each that has asked is moved once, so a flood of connections costs no search.
         """
-        while self.quiet:
-            oldest = next(iter(self.quiet))
-            if not oldest.asked:
-                return oldest
+        while self.quiet and (oldest := next(iter(self.quiet))).asked:
             del self.quiet[oldest]
             self.known[oldest] = None
+        return len(self.quiet)
+
+    def longest_idle(self) -> ServedConnection | None:
+        """Return who has the least need of its place; None if all are at work."""
+        if self.count_quiet():
+            return next(iter(self.quiet))
         idle = [(since_s, one) for one in self.known if (since_s := one.idle_since_s) is not None]
         return min(idle, key=itemgetter(0))[1] if idle else None
 
@@ -146,7 +156,12 @@ class Connections:
         self._of_address: dict[str, _OfAddress] = {}
         self._unsent: dict[ServedConnection, int] = {}
         self._unsent_bytes = 0
+        self._tenant_of: dict[ServedConnection, str] = {}
+        self._tenants: ByTenant[ServedConnection] = ByTenant()
+        self._tenants_unsent: ByTenant[ServedConnection] = ByTenant()
         self.untaken = Untaken(limits.untaken_bytes)
+        self._tenants_untaken = Untaken(limits.tenants_unsent_bytes // 2)
+        self.tenant_turns = TenantTurns()
         self.received_bytes = 0  # over HTTP/2, as the next, since the start
         self.sent_bytes = 0
         self.turns = Turns()
@@ -159,21 +174,50 @@ class Connections:
     def admit(self, connection: ServedConnection, address: str) -> Ending | None:
         """Remember a new connection, or return why there may be no more."""
         if len(self._open) >= self._limits.connections:
-            return Ending.TOO_MANY
+            if not self._tenants.total:
+                return Ending.TOO_MANY
+            self._evict_one(self._tenants.largest())
         of_address = self._of_address.get(address)
         if of_address is None:
             of_address = self._of_address[address] = _OfAddress()
-        if len(of_address) >= self._limits.connections_of_address:
-            longest_idle = of_address.longest_idle()
-            if longest_idle is None:
-                return Ending.TOO_MANY_OF_ADDRESS
-            self._uncount(longest_idle)
-            self._open[longest_idle] = None  # until it is closed
-            longest_idle.abort(Ending.MADE_ROOM)
+        if len(of_address) >= self._limits.connections_of_address and not self._free(of_address):
+            return Ending.TOO_MANY_OF_ADDRESS
         self._open[connection] = address
         self._of_address.setdefault(address, of_address).quiet[connection] = None
         self._empty.clear()
         return None
+
+    def _free(self, of_address: _OfAddress) -> bool:
+        """Close one connection of an address; return False if all are needed."""
+        of_tenant = of_address.tenants.largest()
+        if len(of_tenant) > of_address.count_quiet():
+            self._evict_one(of_tenant)
+            return True
+        longest_idle = of_address.longest_idle()
+        if longest_idle is None:
+            return False
+        self._uncount(longest_idle)
+        longest_idle.abort(Ending.MADE_ROOM)
+        return True
+
+    def _evict_one(self, of_tenant: dict[ServedConnection, int]) -> None:
+        """Close a tenant's oldest idle connection, or else its newest one."""
+        idle = (one for one in of_tenant if one.idle_since_s is not None)
+        victim = next(idle, None) or next(reversed(of_tenant))
+        self._uncount(victim)
+        victim.abort(Ending.TENANT_EVICTED)
+
+    def assign(self, connection: ServedConnection, client: Client, tenant: str) -> None:
+        """Count an open connection as a tenant's from now on."""
+        address = self._open.get(connection)
+        if address is None:
+            return
+        self._tenant_of[connection] = tenant
+        self._tenants.set(tenant, connection, 1)
+        self._of_address[address].tenants.set(tenant, connection, 1)
+        self.untaken.note(client, 0)
+        self._of_address[address].forget(connection)
+        self._of_address[address].known[connection] = None
 
     def replace(self, old: ServedConnection, new: ServedConnection) -> None:
         """Let ``new`` go on with what ``old`` began."""
@@ -186,17 +230,23 @@ class Connections:
 
     def remove(self, connection: ServedConnection) -> None:
         """Forget a closed connection."""
-        self._unsent_bytes -= self._unsent.pop(connection, 0)
+        self._set_unsent(connection, 0)
         self._uncount(connection)
+        self._tenant_of.pop(connection, None)
         self._open.pop(connection, None)
         if not self._open:
             self._empty.set()
 
     def _uncount(self, connection: ServedConnection) -> None:
+        """Give up a connection's place; it stays in ``_open`` until it is closed."""
         address = self._open.get(connection)
         if address is not None:
+            self._open[connection] = None
             of_address = self._of_address[address]
             of_address.forget(connection)
+            if (tenant := self._tenant_of.get(connection)) is not None:
+                self._tenants.set(tenant, connection, 0)
+                of_address.tenants.set(tenant, connection, 0)
             if not len(of_address):
                 del self._of_address[address]
 
@@ -207,17 +257,39 @@ class Connections:
 
         A client that opens no window makes us hold every answer that it asks for. So its reads
         may have to wait: see ``Untaken``. When all hold too much in sum, the connection that holds
-        the most is ended.
+        the most is ended. Tenants have smaller limits of their own.
         """
-        unsent = self._unsent
-        self._unsent_bytes += unsent_bytes - unsent.pop(connection, 0)
-        if unsent_bytes:
-            unsent[connection] = unsent_bytes
+        self._set_unsent(connection, unsent_bytes)
         if self._unsent_bytes > self._limits.unsent_bytes:
-            worst = max(unsent, key=unsent.__getitem__)
-            self._unsent_bytes -= unsent.pop(worst)
-            worst.abort(Ending.SLOW_READER)
-        self.untaken.note(client, untaken_bytes)
+            self._end_largest(self._unsent)
+        elif client.tenant is not None and self._tenants_hold_too_much():
+            self._end_largest(self._tenants_unsent.largest())
+        self.note_untaken(client, untaken_bytes)
+
+    def note_untaken(self, client: Client, size_bytes: int) -> None:
+        """See ``Untaken.note``."""
+        (self.untaken if client.tenant is None else self._tenants_untaken).note(client, size_bytes)
+
+    @property
+    def held_back(self) -> int:
+        """How often the reads of a client had to wait until it took its responses."""
+        return self.untaken.held_back + self._tenants_untaken.held_back
+
+    def _set_unsent(self, connection: ServedConnection, size_bytes: int) -> None:
+        self._unsent_bytes += size_bytes - self._unsent.pop(connection, 0)
+        if size_bytes:
+            self._unsent[connection] = size_bytes
+        if (tenant := self._tenant_of.get(connection)) is not None:
+            self._tenants_unsent.set(tenant, connection, size_bytes)
+
+    def _tenants_hold_too_much(self) -> bool:
+        excess_bytes = self._tenants_unsent.total - self._limits.tenants_unsent_bytes
+        return excess_bytes > 0 and excess_bytes > max(self._tenants_unsent.largest().values())
+
+    def _end_largest(self, unsent: dict[ServedConnection, int]) -> None:
+        worst = max(unsent, key=unsent.__getitem__)
+        self._set_unsent(worst, 0)
+        worst.abort(Ending.SLOW_READER)
 
     @property
     def unsent_bytes(self) -> int:

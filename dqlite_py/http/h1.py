@@ -13,6 +13,7 @@ import h11
 
 from dqlite_py.http.connections import address_of, common_name, register_with_tls
 from dqlite_py.http.h1_limits import Http1Limits as Http1Limits
+from dqlite_py.http.tenants import TenantTurns
 from dqlite_py.http.web import (
     SLOW_BODY,
     UNBUFFERED,
@@ -23,7 +24,7 @@ from dqlite_py.http.web import (
     WebRequest,
 )
 from dqlite_py.http.whole_requests import WholeExchange, parsed
-from dqlite_py.loop.askers import ASKER
+from dqlite_py.loop.askers import ASKER, Client
 
 INTERNAL = 500
 REQUEST_TIMEOUT = 408
@@ -32,6 +33,7 @@ HEADER_TOO_LARGE = 431
 VERSION_NOT_SUPPORTED = 505
 REST_S = 0.05  # for a body that its client sends right behind the header
 PLAIN_TEXT = "text/plain; charset=utf-8"
+_REQUEST_COST_S = 0.00005  # charged to the tenants' share for reading one request
 
 
 class TaskStarter(Protocol):
@@ -78,6 +80,8 @@ class Http1Protocol(asyncio.Protocol):
         self._secure = secure
         self._observer: Http1Observer = observer or _Silence()
         self._connection = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.header_bytes)
+        self.asker = Client()
+        self.turns: TenantTurns | None = None  # set by a port that tenants share with others
         self._wire: Wire
         self._certificate_name: str | None = None
         self._client = ""  # its address
@@ -151,11 +155,12 @@ class Http1Protocol(asyncio.Protocol):
                 timer.cancel()
         if self._task is not None:
             self._task.cancel()
+        self.asker.on_tenant = None
         self._observer.closed(self)
 
     # --- the conversation ----------------------------------------------------------------------
     async def _converse(self) -> None:
-        ASKER.set(self)
+        ASKER.set(self.asker)
         whole = False
         try:
             while await self._one_request():
@@ -174,6 +179,8 @@ class Http1Protocol(asyncio.Protocol):
         if not (self._knows_h11 and self._connection.trailing_data[0]):
             if not await self._begun():
                 return False
+            if self.turns is not None:
+                await self._wait_for_turn(self.turns)
             if (whole := await self._whole()) is not None:
                 return await self._serve(whole)
         self._knows_h11 = True
@@ -212,6 +219,14 @@ class Http1Protocol(asyncio.Protocol):
             await self._linger()
         self._exchange = None
         return reusable
+
+    async def _wait_for_turn(self, turns: TenantTurns) -> None:
+        """Keep a tenant's request within the tenants' share of the event loop."""
+        now_s = asyncio.get_running_loop().time()
+        if self.asker.tenant is None:
+            turns.other_request_s = now_s
+        elif turns.is_contended(now_s):
+            await turns.admit(self.asker.tenant, _REQUEST_COST_S)
 
     async def _whole(self) -> WholeExchange | None:
         """Return the next request if it needs no h11."""

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import field
 from functools import partial
+from time import perf_counter
 from typing import cast
 
 from dqlite_py.http.connections import Connections, Ending
@@ -29,6 +30,7 @@ WRITE_AHEAD_BYTES = 64 * 1024  # written and not yet taken, beyond which data wa
 TURN_BYTES = 64 * 1024  # of one peer, before others have theirs: what comes together costs less
 SUSPECT_BYTES = 1024  # of one that is under suspicion, or whose streams wait to begin
 STEP_BYTES = 4 * 1024  # after which suspicion is looked for
+TENANT_BYTES = 2 * 1024  # of a tenant, while other clients are active
 LINGER_S = 1.0
 LINGER_BYTES = 1024 * 1024  # of what a peer still sends when all has been said
 
@@ -74,6 +76,8 @@ class H2Protocol(asyncio.Protocol):
         self._connections = connections
         self.owner = owner
         self.asker = Client()
+        self._tenant_turns = connections.tenant_turns
+        self._turn_bytes = TURN_BYTES
         self.loop = asyncio.get_running_loop()
         self.secure = secure
         self.certificate_name = certificate_name
@@ -101,6 +105,7 @@ class H2Protocol(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin with our settings."""
         self._transport = cast(asyncio.Transport, transport)
+        self.asker.on_tenant = partial(self._connections.assign, self, self.asker)
         # Under TLS asyncio's own limit is higher than CONTROL_BYTES: reading would be paused
         # where writing is not, and who resumes the one resumes the other.
         self._transport.set_write_buffer_limits(high=WRITE_AHEAD_BYTES)
@@ -118,11 +123,41 @@ class H2Protocol(asyncio.Protocol):
         elif self._unread:
             self._unread = self._unread[self._unread_at :] + data
             self._unread_at = 0
-        elif not (self._repeats and self._answers_at_once(data)):
+            self._pause_reading()
+        elif self.asker.tenant is not None:
+            self._received_from_tenant(self.asker.tenant, data)
+        else:
+            if not (self._repeats and self._answers_at_once(data)):
+                self._unread = data
+                if self.take_turn():
+                    self._pause_reading()
+                    self._connections.turns.wait(self)
+            self._tenant_turns.other_request_s = self._heard_s
+
+    def _received_from_tenant(self, tenant: str, data: bytes) -> None:
+        """Handle ``data`` within the tenants' share of this iteration, or queue it."""
+        turns = self._tenant_turns
+        if turns.is_spent:
             self._unread = data
-            if self.take_turn():
-                self._pause_reading()
+            turns.defer(tenant, partial(self._take_tenant_turn, tenant))
+            return
+        began_s = perf_counter()
+        if not (self._repeats and self._answers_at_once(data)):
+            self._unread = data
+            self._take_tenant_turn(tenant)
+        turns.charge(perf_counter() - began_s)
+
+    def _take_tenant_turn(self, tenant: str) -> float:
+        """Take one turn and queue for the next if input remains; return the seconds it took."""
+        began_s, turns = perf_counter(), self._tenant_turns
+        self._turn_bytes = TENANT_BYTES if turns.is_contended(self.loop.time()) else TURN_BYTES
+        if self.take_turn():
+            self._pause_reading()
+            if self.suspect:
                 self._connections.turns.wait(self)
+            else:
+                turns.defer(tenant, partial(self._take_tenant_turn, tenant))
+        return perf_counter() - began_s
 
     def _answers_at_once(self, data: bytes) -> bool:
         """Whether ``data`` was a call that needs no turn of its own."""
@@ -148,7 +183,7 @@ class H2Protocol(asyncio.Protocol):
         connection, data, at = self.connection, self._unread, self._unread_at
         suspect = bool(connection.strained) and connection.suspect(now_s)
         hasty = suspect or self.asker in self.owner.portions.waiting
-        end = min(len(data), at + (SUSPECT_BYTES if hasty else TURN_BYTES))
+        end = min(len(data), at + (SUSPECT_BYTES if hasty else self._turn_bytes))
         self._in_turn = True
         while at < end and self._transport is not None and not connection.dead:
             step_end = min(at + STEP_BYTES, end)
@@ -199,7 +234,8 @@ class H2Protocol(asyncio.Protocol):
         self._connections.remove(self)
         self.connection.fail(ErrorCode.NO_ERROR, "the connection is closed")
         self.connection.take()
-        self._connections.untaken.note(self.asker, 0)
+        self._connections.note_untaken(self.asker, 0)
+        self.asker.on_tenant = None
 
     # --- from the listener ---
 
@@ -230,8 +266,9 @@ class H2Protocol(asyncio.Protocol):
             return
         self._connections.ended(ending)
         self._counted = True
-        self._hangs_up = ending is Ending.MADE_ROOM  # idle: nothing of it can be unread
-        blameless = ending in (Ending.LEAVING, Ending.MADE_ROOM)
+        # Its place is needed at once. If it is idle, nothing of it can be unread.
+        self._hangs_up = ending in (Ending.MADE_ROOM, Ending.TENANT_EVICTED)
+        blameless = self._hangs_up or ending is Ending.LEAVING
         code = ErrorCode.NO_ERROR if blameless else ErrorCode.ENHANCE_YOUR_CALM
         self.connection.fail(code, ending.value)
 

@@ -12,6 +12,7 @@ from typing import Final
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import TooManyRequests
 from dqlite_py.loop.askers import ASKER, Client
+from dqlite_py.loop.share import LoopShare
 from dqlite_py.loop.tenants import FairQuota, Tenant
 
 REQUESTS_BYTES = 48 << 20
@@ -23,6 +24,7 @@ BUFFERED_ROWS_BYTES = 16 << 20  # beyond it, rows wait for their clients in file
 UNSPOOLED_ROWS_BYTES = 16 << 20  # large chunks that were read back from these files
 SMALL_RESULT_BYTES: Final = 16 << 10  # covered by the overhead of its request
 MAX_FEEDS = 4096
+STREAMS_BUDGET_S: Final = 0.0005  # of each iteration of the loop, for sending rows and changes
 
 
 def tenant_of(caller: Caller | None, database: str) -> Tenant:
@@ -123,6 +125,7 @@ class Admission:
         self.write_results = FairQuota(WRITE_RESULTS_BYTES)
         self.buffered_rows = FairQuota(BUFFERED_ROWS_BYTES)
         self.unspooled_rows = FairQuota(UNSPOOLED_ROWS_BYTES)
+        self.streams = LoopShare(STREAMS_BUDGET_S)
         self._lock = threading.Lock()
 
     def admit(self, caller: Caller | None, database: str, size_bytes: int) -> Ticket:

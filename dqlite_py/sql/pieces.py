@@ -56,6 +56,9 @@ BROKE_OFF: Final = refusal(
     "followed another leader",
 )
 _LARGE_PIECE_BYTES: Final = 32 << 10  # is charged when it is read back from the file
+# Roughly the time that the event loop needs for one message of packed and of plain rows.
+_PACKED_MESSAGE_S: Final = 0.0001
+_ROWS_MESSAGE_S: Final = 0.001
 _ANY_SIZE: Final = 1 << 62
 _ARRAY: Final = struct.Struct(">BI")  # MessagePack's header of an array of any length
 _ARRAY_32: Final = 0xDD
@@ -85,6 +88,7 @@ class Pieces:
         self.tenant = tenant = ticket.tenant
         self._ticket = ticket
         self._memory = admission.memory_for_rows(tenant)
+        self._streams = admission.streams
         self._unspooled = admission.unspooled_rows
         self._unspooled_bytes = 0  # taken from that quota for the piece that is being sent
         self.version = 0  # of the database, as it was read
@@ -311,14 +315,14 @@ class Pieces:
                 message.packed_rows = packed
                 del packed  # the message has a copy, and the client may be slow
                 yield message
-                await asyncio.sleep(0)
+                await self._streams.next_iteration(self.tenant.name, _PACKED_MESSAGE_S)
                 message, is_first = pb.QueryResponse(), False
                 continue
             for row in msgpack.unpackb(packed):
                 size_bytes += values.put_row(message.rows.add(), row)
                 if size_bytes > MESSAGE_BYTES or len(message.rows) == MESSAGE_ROWS:
                     yield message
-                    await asyncio.sleep(0)
+                    await self._streams.next_iteration(self.tenant.name, _ROWS_MESSAGE_S)
                     message, is_first, size_bytes = pb.QueryResponse(), False, 0
             if message.rows:
                 yield message

@@ -1,0 +1,74 @@
+"""A limit on the time that tenants' work takes in each iteration of the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+
+class LoopShare:
+    """Defers work once ``budget_s`` is spent in one iteration. Event loop only.
+
+    Deferred work runs in later iterations, with the tenants taking turns. Everything else on the
+    loop therefore waits for the budget and one piece of work, however much is queued.
+    """
+
+    def __init__(self, budget_s: float) -> None:
+        self.budget_s = budget_s
+        self.is_spent = False  # if so, new work must be deferred
+        self._spent_s = 0.0
+        self._queues: dict[str, deque[Callable[[], float]]] = {}  # in the order of their turns
+
+    def charge(self, cost_s: float) -> None:
+        """Count work that was done at once."""
+        self._spent_s += cost_s
+        if self._spent_s >= self.budget_s:
+            self._close()
+
+    def defer(self, tenant: str, work: Callable[[], float]) -> None:
+        """Call ``work`` in a later iteration; it returns the seconds that it took."""
+        self._queues.setdefault(tenant, deque()).append(work)
+        self._close()
+
+    async def admit(self, tenant: str, cost_s: float) -> None:
+        """Return when the caller may do work that takes about ``cost_s``."""
+        if self.is_spent:
+            await self.next_iteration(tenant, cost_s)
+        else:
+            self.charge(cost_s)
+
+    async def next_iteration(self, tenant: str, cost_s: float) -> None:
+        """Like ``admit``, but always let the rest of the loop run first."""
+        admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.defer(tenant, partial(_resolve, admitted, cost_s))
+        await admitted
+
+    def _close(self) -> None:
+        if not self.is_spent:
+            self.is_spent = True
+            asyncio.get_running_loop().call_soon(self._run_deferred)
+
+    def _run_deferred(self) -> None:
+        queues, self._spent_s = self._queues, 0.0
+        try:
+            while queues and self._spent_s < self.budget_s:
+                tenant = next(iter(queues))
+                queue = queues.pop(tenant)
+                work = queue.popleft()
+                if queue:
+                    queues[tenant] = queue
+                cost_s = work()
+                self._spent_s += cost_s
+        finally:  # an error in one piece of work must not strand the rest
+            self.is_spent = False
+            if queues or self._spent_s >= self.budget_s:
+                self._close()
+
+
+def _resolve(admitted: asyncio.Future[None], cost_s: float) -> float:
+    if admitted.done():
+        return 0.0
+    admitted.set_result(None)
+    return cost_s
