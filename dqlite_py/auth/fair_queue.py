@@ -8,6 +8,8 @@ from typing import Final
 
 from dqlite_py.errors import TooManyRequests
 
+# More than one round, because a client that pauses between requests is not always a sibling.
+PENALTY_ROUNDS: Final = 4
 MAX_PENALTIES: Final = 4096  # remembered for groups that have no waiter
 
 Path = tuple[Hashable, ...]
@@ -67,10 +69,10 @@ class FairQueue:
         self._dispatch()
 
     def penalize(self, path: Path) -> None:
-        """Make the groups on ``path`` yield to new groups for one round, even after they empty."""
+        """Make the groups on ``path`` yield to others for a few rounds, even after they empty."""
         parent: _Group | None = self._root
         for depth, key in enumerate(path, 1):
-            rank = self._clock + 1 + (len(parent.children) if parent else 0)
+            rank = self._clock + 1 + PENALTY_ROUNDS * (len(parent.children) if parent else 0)
             self._penalties.pop(path[:depth], None)
             self._penalties[path[:depth]] = rank
             parent = parent.children.get(key) if parent else None

@@ -1,5 +1,7 @@
 """The audit log's rate limits and escaping, without a server."""
 
+from __future__ import annotations
+
 import json
 import logging
 import random
