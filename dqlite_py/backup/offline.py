@@ -25,8 +25,9 @@ from dqlite_py.cluster import reset as resets
 from dqlite_py.errors import CopyRefused, CorruptFile, DataDirInUse
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import IDENTITY_FILE, DataDir
-from dqlite_py.journal.log_writer import AppendBatch
+from dqlite_py.journal.log_writer import AppendBatch, StorageLimits
 from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.journal.recovery import SPARE_SUFFIX
 from dqlite_py.kv.machine import EtcdMachine
 from dqlite_py.raft import HardState
 from dqlite_py.replica import catalog as catalogs
@@ -94,6 +95,8 @@ def _copy_tree(source: str, target: str) -> None:
     """Copy contents only, since the originals may be read-only; stop at the first error."""
     os.mkdir(target)
     for entry in Path(source).iterdir():
+        if entry.parent.name == "raft" and entry.name.endswith(SPARE_SUFFIX):
+            continue  # spare segments and the reserve hold no data
         (_copy_tree if entry.is_dir() else shutil.copyfile)(str(entry), f"{target}/{entry.name}")
 
 
@@ -167,6 +170,7 @@ async def _export(datadir: DataDir, origin: Origin, path: str, recipients: Recip
         os.urandom(32),
         (),
         ids.added_member_id,
+        storage_limits=StorageLimits(reserve_bytes=0),
         machine_for=lambda record: SqlMachine(record.quota_bytes),
     )
     try:

@@ -16,8 +16,8 @@ from dqlite_py.backup.encryption import Recipients
 from dqlite_py.backup.threads import beside
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.loop.aside import Aside
-from dqlite_py.replica.export import RESERVED_BYTES
 from dqlite_py.replica.replica import Replica
+from dqlite_py.replica.space import SMALLEST_FLOORS
 from dqlite_py.system.disk import OsDisk
 
 _AT_ONCE: Final = 1  # compression takes a CPU, and the server needs the others
@@ -39,10 +39,11 @@ def _write(
             free_bytes = OsDisk().free_bytes(folder)
         except OSError as error:
             raise SnapshotRefused(reason=f"cannot use {folder}: {error.strerror}") from error
-        if free_bytes < size_bytes + RESERVED_BYTES:
+        kept_bytes = SMALLEST_FLOORS.temporary_bytes
+        if free_bytes < size_bytes + kept_bytes:
             raise SnapshotRefused(
                 reason=f"{folder} has no room: {free_bytes} bytes are free, but a snapshot needs "
-                f"up to {size_bytes} and leaves {RESERVED_BYTES >> 20} MiB free"
+                f"up to {size_bytes} and leaves {kept_bytes >> 20} MiB free"
             )
     return archive.write(path, origin, sources, tick, recipients)
 

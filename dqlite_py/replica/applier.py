@@ -11,9 +11,10 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from dqlite_py.errors import CorruptFile, InvariantBroken
+from dqlite_py.errors import CorruptFile, DiskFull, InvariantBroken
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.journal.manifest import Manifest
@@ -40,12 +41,13 @@ from dqlite_py.replica.entries import (
     QuotaEntry,
 )
 from dqlite_py.replica.figures import ReplicaCounters
+from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.membership import apply_change, decode_context
 from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.unfinished import part_at
-from dqlite_py.seams import Clock, Disk, Worker
+from dqlite_py.seams import Clock, Worker
 from dqlite_py.vfs.frames import has_deltas, work_bytes
 
 if TYPE_CHECKING:
@@ -190,7 +192,7 @@ class Applier:
         if not self._databases.room.is_set() and self._raw.role is not Role.LEADER:
             # Not on a leader: there a snapshot's checkpoint waits for entries to be applied, and
             # the pipeline holds back new ones instead.
-            await self._databases.room.wait()
+            await self._checkpointer.room_to_apply()
 
     async def _apply(self, entries: Sequence[Entry]) -> None:
         position = 0
@@ -322,6 +324,7 @@ class Applier:
     async def _put_ahead(self, hosted: HostedDatabase, unfinished: list[int]) -> None:
         """Put in place what has come of a transaction, mostly its newest part alone."""
         while (number := hosted.db.batches_ahead) < len(unfinished):
+            await self._databases.room_for_parts()
             data = part_at(unfinished[number], hosted.received, self._storage)
             part = codec.decode(data)
             assert isinstance(part, PartEntry)
@@ -410,7 +413,6 @@ class StateChanges:
         history: CatalogHistory,
         applied: AppliedIndex,
         storage: RaftStorage,
-        disk: Disk,
         datadir: DataDir,
         log_worker: Worker,
         files: Worker,
@@ -424,7 +426,6 @@ class StateChanges:
         self._history = history
         self._applied = applied
         self._storage = storage
-        self._disk = disk
         self._datadir = datadir
         self._log_worker = log_worker
         self._files = files
@@ -436,6 +437,7 @@ class StateChanges:
         self.trims = 0
         # Whoever records what is applied has it up to here, and wants the rest of the log.
         self.recorded: int | None = None
+        self.unneeded_up_to = 0  # while disk space is short: no running member lacks these entries
         self.removed_here = asyncio.Event()  # this member was removed from the cluster
 
     def connect(
@@ -554,11 +556,13 @@ class StateChanges:
         """Drop entries that no database of this member needs, but a tail for slow followers.
 
         ``base`` is durable in every database's base file. Ordering: the manifest first (rule 5).
-        One at a time, and never beside an installation: the checkpointer's lock is held.
+        One at a time, and never beside an installation: the checkpointer's lock is held. After
+        DiskFull the log has either start, and the call may be repeated.
         """
         await self._sink.forget(self._applied.index)
         limits = self._limits
         index = self._storage.tail_start(base, limits.catch_up_entries, limits.catch_up_bytes)
+        index = max(index, min(base, self.unneeded_up_to))
         index = min(index, self._raw.applied)  # a leader applies its own before the core reads them
         floor = self._snapshots.floor
         if floor is not None:
@@ -576,8 +580,13 @@ class StateChanges:
             conf_state=version.conf_state,
             payload=catalogs.encode(self._leadership.stamper.recorded_in(version.catalog)),
         )
+        before = self._manifest_index
         self._manifest_index = index  # whoever asked may give up at any moment from here on
-        await self.store_manifest(manifest)
+        try:
+            await self.store_manifest(manifest)
+        except DiskFull:
+            self._manifest_index = before
+            raise
         compacting = self._log_worker.run(lambda: self._storage.compact(manifest))
         compacting.add_done_callback(self._compacted)
         await asyncio.shield(compacting)
@@ -590,10 +599,12 @@ class StateChanges:
             self._files.run(self._storage.publish_compact(done.result()))
 
     async def store_manifest(self, manifest: Manifest) -> None:
-        """Replace the manifest, durably."""
-        await self._files.run(lambda: manifests.store(self._disk, self._datadir.path, manifest))
+        """Replace the manifest, durably. Raises DiskFull."""
+        disk = self._storage.reserve.disk
+        await self._files.run(lambda: manifests.store(disk, self._datadir.path, manifest))
 
     async def restart_log(self, manifest: Manifest) -> None:
-        """Begin the log anew behind ``manifest``, durably."""
-        result = await self._log_worker.run(lambda: self._storage.install(manifest))
+        """Begin the log anew behind ``manifest``, durably; wait for space if necessary."""
+        install = partial(self._storage.install, manifest)
+        result = await when_space_allows(lambda: self._log_worker.run(install))
         self._files.run(self._storage.publish_install(result))

@@ -325,7 +325,6 @@ class Parts:
             self.history,
             self.applied,
             self.storage,
-            world.disk,
             datadir,
             self.log_worker,
             self.files,
@@ -477,7 +476,7 @@ async def start(
     storage = await log_worker.run(
         lambda: RaftStorage.open(disk, datadir.raft_path, found, storage_limits, create=False)
     )
-    databases = DatabaseSet(seams, datadir, files, limits)
+    databases = DatabaseSet(seams, datadir, files, limits, storage.reserve)
     databases.generation = manifest.generation
     await files.run(lambda: _keep_names(seams, datadir, found.generation))
     await files.run(lambda: _remove_leftovers(seams, datadir, found.generation))

@@ -3,21 +3,26 @@
 Order (rules 2, 3, 5): sample the base between two entries; make a commit index covering it durable;
 checkpoint up to there; base file; manifest; trim. Others write meanwhile, and wait for none of it.
 Each database has its turn alone; only a snapshot needs all of them at one index.
+
+A checkpoint that lacks disk space is repeated later. Until then its pages stay in the virtual WAL
+and in the log, and the other databases are checkpointed as usual.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+import math
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
-from dqlite_py.errors import CorruptFile, ReadersBusy
+from dqlite_py.errors import CopyRefused, CorruptFile, DiskFull, ReadersBusy
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.replica.applier import StateChanges
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
 from dqlite_py.replica.figures import ReplicaCounters
+from dqlite_py.replica.full_disk import SPACE_RETRY_S, when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.limits import ReplicaLimits
@@ -28,6 +33,9 @@ from dqlite_py.sqlite.database import CheckpointResult
 
 _RETRY_S = 0.05
 _RETRY_MAX_S = 0.25  # between checkpoints that a reader keeps incomplete
+_PAUSE_FACTOR = 4  # a checkpoint that lacked space is followed by a pause so many times as long
+_PAUSE_MAX_S = 10.0
+_FREEING_INTERVAL_S = 3.0  # between checkpoints that are made only to free disk space
 
 
 class Checkpointer:
@@ -60,6 +68,9 @@ class Checkpointer:
         self._held_bytes = 0  # what a finished checkpoint left in the WAL because of readers
         self._copied_bytes = 0  # what the WAL had when the one under way began
         self._failures = 0
+        self.lacks_space = False  # the last round of checkpoints did
+        self._may_apply = asyncio.Event()  # see ``room_to_apply``
+        self._freed_index, self._freed_s = 0, -math.inf  # when space was last freed on request
         # Held during a checkpoint, and by a snapshot for as long as the files must not change.
         self.lock = asyncio.Lock()
         self.completed = 0
@@ -84,12 +95,44 @@ class Checkpointer:
         """A checkpoint is due, whatever the WALs hold in memory."""
         self._wanted.set()
 
+    def space_is_short(self, is_short: bool, applied_by_all: int) -> None:
+        """Take the state of this member's disk; cheap enough to be called on every tick.
+
+        While space ``is_short``, checkpoints are frequent, and the log keeps for other members only
+        what lies behind ``applied_by_all``, the lowest applied index of those that are running.
+        """
+        index = min(applied_by_all, self._applied.index)
+        self._changes.unneeded_up_to = index if is_short else 0
+        now_s = self._clock.now_s()
+        if is_short and index > self._freed_index and now_s - self._freed_s >= _FREEING_INTERVAL_S:
+            self._freed_index, self._freed_s = index, now_s
+            self._wanted.set()
+
+    async def room_to_apply(self) -> None:
+        """Return when a follower may put more pages into the virtual WALs.
+
+        If checkpoints lack space, it may use twice the hard limit. A leader stops writing at that
+        limit, so its followers still reach the entries that free space, such as a drop.
+        """
+        limit_bytes = 2 * self._limits.checkpoint_hard_bytes
+        while not self._databases.room.is_set():
+            if self.lacks_space and self._databases.wal_bytes < limit_bytes:
+                return
+            self._may_apply.clear()
+            await self._may_apply.wait()
+
     async def run(self) -> None:
         """Checkpoint whenever one is due, until cancelled."""
         while True:
             await self._wanted.wait()
             self._wanted.clear()
-            await self.now()
+            began_s = self._clock.now_s()
+            try:
+                await self.now()
+            except CopyRefused:
+                taken_s = self._clock.now_s() - began_s
+                await asyncio.sleep(min(max(SPACE_RETRY_S, _PAUSE_FACTOR * taken_s), _PAUSE_MAX_S))
+                self._wanted.set()
 
     @asynccontextmanager
     async def still(self) -> AsyncIterator[None]:
@@ -103,15 +146,26 @@ class Checkpointer:
             yield
 
     async def now(self) -> None:
-        """Checkpoint until everything applied at some moment after the call is in the files."""
+        """Checkpoint until everything applied at some moment after the call is in the files.
+
+        Raises CopyRefused if some of it finds no disk space.
+        """
         done: list[HostedDatabase] = []
-        while not await self._each(done):
+        shortages: list[DiskFull] = []
+        while not await self._each(done, shortages):
             self._failures += 1
             await asyncio.sleep(min(_RETRY_S * self._failures, _RETRY_MAX_S))
         self._failures = 0
+        self.lacks_space = bool(shortages)
+        if shortages:
+            self._may_apply.set()
+            raise CopyRefused from shortages.pop()
 
-    async def _each(self, done: list[HostedDatabase]) -> bool:
-        """Checkpoint what is not ``done``, one after the other, and trim the log after all."""
+    async def _each(self, done: list[HostedDatabase], shortages: list[DiskFull]) -> bool:
+        """Checkpoint what is not ``done``, one after the other, and trim the log after all.
+
+        A database that lacks space counts as done, and its error is added to ``shortages``.
+        """
         async with self.still():
             index, complete = self._last_index, True
             for hosted in list(self._databases.hosted):
@@ -126,6 +180,10 @@ class Checkpointer:
                     done.append(hosted)  # its pages stay in the log for the file that is to come
                     hosted.db.put_aside()
                     continue
+                except DiskFull as error:
+                    done.append(hosted)
+                    shortages.append(error)
+                    continue
                 if found is None:
                     complete = False
                 else:
@@ -133,20 +191,30 @@ class Checkpointer:
                     index = found
             if complete:
                 self._last_index = index
-                self._room_again()
+                if not shortages or self._databases.wal_bytes < self._limits.checkpoint_hard_bytes:
+                    self._room_again()
                 # Still under the lock: an installation must not come between base and manifest.
                 # A dropped one's, too: until its base says so, a replay needs its entries.
-                await self._changes.trim(min([index, *map(_saved, self._databases.present)]))
+                try:
+                    await self._changes.trim(min([index, *map(_saved, self._databases.present)]))
+                except DiskFull as error:
+                    shortages.append(error)
             return complete
 
     async def completed_at(
         self, databases: Sequence[HostedDatabase] | None = None, *, drained: bool = False
     ) -> int:
-        """Like ``checkpoint``, again and again until it is complete."""
-        index = await self.checkpoint(databases, drained=drained)
-        while index is None:
-            await asyncio.sleep(_RETRY_S)
+        """Like ``checkpoint``, again and again until it is complete.
+
+        Raises CopyRefused if it finds no disk space.
+        """
+        try:
             index = await self.checkpoint(databases, drained=drained)
+            while index is None:
+                await asyncio.sleep(_RETRY_S)
+                index = await self.checkpoint(databases, drained=drained)
+        except DiskFull as error:
+            raise CopyRefused from error
         return index
 
     def _chosen(self, databases: Sequence[HostedDatabase] | None) -> list[HostedDatabase]:
@@ -155,6 +223,7 @@ class Checkpointer:
 
     def _room_again(self) -> None:
         self._databases.room.set()
+        self._may_apply.set()
         self._leadership.pump()
 
     async def checkpoint(
@@ -164,19 +233,17 @@ class Checkpointer:
 
         With ``drained`` no entry behind that was made before the call. Returns the index up to
         which the files hold everything (the new base), durable, or None when readers kept a
-        checkpoint from completing.
+        checkpoint from completing. Raises DiskFull, once no thread is at work on the files.
         """
         index, runs = await (self._drained_sample if drained else self._sample)(databases)
         self._copied_bytes = self._databases.wal_bytes
         # Rule 2: this covers every frame that the checkpoints will write.
-        await self._driver.make_commit_durable(index)
+        await self._driver.store_commit(index)
         for run in runs:
             await run.hosted.wake()
         for run in runs:
-            run.start(self._clock)
-        complete = True
-        for run in runs:
-            complete &= await self._finish(run)
+            run.start(self._clock, self._databases.confirm_base)
+        complete = await self._finish_all(runs)
         if complete:
             await self._free_wals(runs)
             self.completed += 1
@@ -242,13 +309,29 @@ class Checkpointer:
 
     def dropped(self, hosted: HostedDatabase, index: int) -> None:
         """A database was dropped by the entry at ``index``: close it when nobody is at it."""
-        self._tasks.spawn(self._discard(hosted, index))
+        self._tasks.spawn(self._discard_when_possible(hosted, index))
+
+    async def _discard_when_possible(self, hosted: HostedDatabase, index: int) -> None:
+        await when_space_allows(partial(self._discard, hosted, index))
+        if self._changes.unneeded_up_to:
+            self._freed_index = 0  # the log may have been kept for this database
 
     async def _discard(self, hosted: HostedDatabase, index: int) -> None:
         async with self.lock:  # a checkpoint or a snapshot may be at it
             await hosted.rolled_back()
-            await self._driver.make_commit_durable(index)  # a replay must not stop before the drop
+            await self._driver.store_commit(index)  # a replay must not stop before the drop
             await self._databases.discard(hosted, index)
+
+    async def _finish_all(self, runs: list[_Run]) -> bool:
+        complete, shortage = True, None
+        for run in runs:
+            try:
+                complete &= await self._finish(run)
+            except DiskFull as error:
+                shortage = error
+        if shortage is not None:
+            raise shortage
+        return complete
 
     async def _finish(self, run: _Run) -> bool:
         assert run.future is not None
@@ -286,12 +369,13 @@ class _Run:
         self._hold = hosted.db.hold()
         hosted.unfinished_at_base = list(hosted.unfinished or ())
 
-    def start(self, clock: Clock) -> None:
-        """Queue the checkpoint."""
+    def start(self, clock: Clock, confirm_base: Callable[[HostedDatabase], None]) -> None:
+        """Queue the checkpoint; see ``DatabaseSet.confirm_base``."""
         hosted = self.hosted
 
         def job() -> CheckpointResult:
             began_s = clock.now_s()
+            confirm_base(hosted)
             save = partial(hosted.undo.save, hosted.recorded)
             result = hosted.db.checkpoint(end=self._hold.position, save=save)
             if result.complete:

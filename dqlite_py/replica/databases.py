@@ -9,27 +9,35 @@ from __future__ import annotations
 
 import asyncio
 from array import array
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
 
-from dqlite_py.errors import CorruptFile, DiskFailed
+from dqlite_py.errors import CorruptFile, DiskFailed, disk_failure
 from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.reserve import Reserve
 from dqlite_py.journal.sums_file import SumsFile
 from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import Catalog, DatabaseRecord
 from dqlite_py.replica.contract import Machine
 from dqlite_py.replica.entries import CreateEntry
+from dqlite_py.replica.full_disk import SPACE_RETRY_S, when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.unfinished import ReceivedParts, parts_record
 from dqlite_py.seams import Clock, Disk, Worker, Workers
+from dqlite_py.sqlite.checkpoint import opener_with_reserve
 from dqlite_py.sqlite.database import Database
 from dqlite_py.vfs.overflow import Overflow
 from dqlite_py.vfs.sums import ImageSums, PageSums, page_sum
+
+T = TypeVar("T")
 
 # In the data directory; what a crash leaves there goes at the next start.
 HEALING_DIRECTORY: Final = "healing"
@@ -37,6 +45,7 @@ DAMAGED_DIRECTORY: Final = "damaged"  # in the data directory, for whoever wants
 _KEPT_MAX = 3  # files there
 _NEXT = "-next"  # behind the name of a file that is about to replace another
 _SMALL_CACHES = {"writer_cache_kib": 2048, "reader_cache_kib": 512}  # there may be hundreds
+_PART_ROOM_BYTES = 4 << 20  # of free disk space, from which on overflow files take pages again
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,10 +65,23 @@ class DatabaseSet:
     """All hosted databases of one replica, by creation index. Event loop only."""
 
     def __init__(
-        self, seams: DatabaseSeams, paths: DataDir, files: Worker, limits: ReplicaLimits
+        self,
+        seams: DatabaseSeams,
+        paths: DataDir,
+        files: Worker,
+        limits: ReplicaLimits,
+        reserve: Reserve,
     ) -> None:
         """``files`` is the worker on which small durable file operations run."""
-        self._seams = seams
+        self._overflow_disk = seams.disk  # the reserve is not for temporary files
+        self._seams = replace(
+            seams,
+            disk=reserve.disk,
+            file_disk=reserve.disk if seams.file_disk is seams.disk else seams.file_disk,
+            open_main_file=opener_with_reserve(seams.open_main_file, reserve.release),
+        )
+        # Bases whose recording lacked space; for the threads that checkpoint.
+        self._unconfirmed: WeakKeyDictionary[HostedDatabase, BaseIndex] = WeakKeyDictionary()
         self._paths = paths
         self._files = files
         self._limits = limits
@@ -117,6 +139,20 @@ class DatabaseSet:
         path = self._paths.sums_path(generation, record.file_name)
         return SumsFile(self._seams.disk, path)
 
+    async def _when_space_allows(self, job: Callable[[], T]) -> T:
+        return await when_space_allows(partial(self._files.run, job))
+
+    async def room_for_parts(self) -> None:
+        """Wait while the disk is full and the virtual WALs hold twice their hard limit.
+
+        Pages that find no space in an overflow file stay in memory; this bounds them.
+        """
+        free_bytes = partial(self._overflow_disk.free_bytes, self._paths.path)
+        while self.wal_bytes >= 2 * self._limits.checkpoint_hard_bytes:
+            if await self._files.run(free_bytes) >= _PART_ROOM_BYTES:
+                return
+            await asyncio.sleep(SPACE_RETRY_S)
+
     def _undo_file(self, record: DatabaseRecord) -> UndoFile:
         path = self._paths.undo_path(self.generation, record.file_name)
         return UndoFile(self._seams.disk, path, record.page_size)
@@ -152,7 +188,7 @@ class DatabaseSet:
                     disk.rename(path + _NEXT, path)
             return base_index.load(self._seams.disk, base_path), disk.exists(path)
 
-        base, is_there = await self._files.run(job)
+        base, is_there = await self._when_space_allows(job)
         if base is None or not (is_there or has_company):
             raise CorruptFile(path=path, detail="database file or base index is missing")
         try:
@@ -164,7 +200,7 @@ class DatabaseSet:
                 raise
             nothing = f"{self._paths.path}/{HEALING_DIRECTORY}/{record.file_name}-nothing"
             image = Database.create_genesis(record.page_size)
-            await self._files.run(lambda: write_file(disk, nothing, image))
+            await self._when_space_allows(lambda: write_file(disk, nothing, image))
             hosted = await self._host(record, base, nothing)
             hosted.damage.lost = error
         self.hosted.append(hosted)
@@ -184,7 +220,7 @@ class DatabaseSet:
             self._remove_files([record])  # the log has moved on since
             return None
 
-        hosted.received = await self._files.run(job)
+        hosted.received = await self._when_space_allows(job)
         if hosted.received is not None:
             hosted.unfinished = hosted.received.indexes
 
@@ -199,11 +235,18 @@ class DatabaseSet:
         path = self.file_path(self.generation, record)
         base_path = self.base_path(self.generation, record)
         directory = self.directory(self.generation)
+        has_begun = False  # then a base that is there may not be durable
 
         def job() -> None:
+            nonlocal has_begun
             base = base_index.load(self._seams.disk, base_path)
-            if base is not None and base.index >= index:
+            if base is not None and base.index >= index and not has_begun:
                 return
+            if base is not None:  # no crash may find it beside a file that is being written
+                self._seams.disk.unlink(base_path)
+            if has_begun:
+                self._seams.disk.sync_dir(directory)
+            has_begun = True
             self._seams.disk.mkdir(directory)
             write_file(self._seams.file_disk, path, entry.genesis)
             base = BaseIndex(index=index, last_frames=index)
@@ -212,7 +255,7 @@ class DatabaseSet:
             self.sums_file(self.generation, record).store(base, image.sums, ())
             base_index.store(self._seams.disk, base_path, base)
 
-        await self._files.run(job)
+        await self._when_space_allows(job)
         return await self.open_existing(record, has_company=True)
 
     async def _host(
@@ -236,7 +279,7 @@ class DatabaseSet:
                 self._store_sums(record, base, sums, sums_file)
             return sums
 
-        sums = await self._files.run(job)
+        sums = await self._when_space_allows(job)
         if sums_file.damage:
             fields = {"file": own_path, "database": record.name, "detail": sums_file.damage}
             seams.warn("checksums of a database file damaged", fields)
@@ -246,7 +289,7 @@ class DatabaseSet:
             page_size=record.page_size,
             clock=seams.clock,
             open_main_file=seams.open_main_file,
-            overflow=Overflow(seams.disk, f"{path}-overflow"),
+            overflow=Overflow(self._overflow_disk, f"{path}-overflow"),
             sums=sums,
             large_bytes=self._limits.undivided_frames_bytes_max,
             **({} if machine.remembers else _SMALL_CACHES),
@@ -299,14 +342,16 @@ class DatabaseSet:
         base_path = self.base_path(self.generation, record)
         folder, directory = self.damaged_directory, self.directory(self.generation)
         sums_file = self.sums_file(self.generation, record)
+        disk = seams.file_disk
 
-        def job() -> None:
-            disk = seams.file_disk
+        def make_way() -> None:
             base_index.store(seams.disk, base_path + _NEXT, base)
             disk.mkdir(folder)
             for name in disk.listdir(folder)[: 1 - _KEPT_MAX]:
                 disk.unlink(f"{folder}/{name}")
             disk.rename(received, path + _NEXT)
+
+        def swap() -> None:
             disk.sync_dir(directory)
             if disk.exists(path):
                 disk.rename(path, f"{folder}/{stamp}-{record.file_name}.sqlite")
@@ -316,10 +361,12 @@ class DatabaseSet:
             sums_file.store(base, sums, ())
             base_index.store(seams.disk, base_path, base)
             disk.rename(path + _NEXT, path)
+
+        def tidy() -> None:
             disk.sync_dir(directory)
             seams.disk.unlink(base_path + _NEXT)
 
-        await self._files.run(job)
+        await self._when_space_allows(partial(_resume, deque([make_way, swap, tidy])))
         fresh = await self._host(record, base)
         fresh.received = hosted.received
         # Parts from before the log count only for a transaction that had not ended by then.
@@ -332,17 +379,28 @@ class DatabaseSet:
         """Record durably that the file holds everything up to ``base`` (rule 3).
 
         On the thread that checkpoints: whoever waits may give up, and the next checkpoint saves
-        pages for the base that is in the file by then.
+        pages for the base that is in the file by then. Raises DiskFull.
         """
-        path = self.base_path(self.generation, hosted.record)
 
         def job() -> None:
-            base_index.store(self._seams.disk, path, base)
-            hosted.recorded = base.index
-            hosted.undo.clear()
+            self._unconfirmed[hosted] = base
+            self.confirm_base(hosted)
 
         await hosted.checkpointer.run(job)
         hosted.saved(base)
+
+    def confirm_base(self, hosted: HostedDatabase) -> None:
+        """(checkpoint thread) Record the base that ``store_base`` was given, unless that is done.
+
+        After a failure either base may be the durable one. No checkpoint may write before that is
+        decided, because its undo file counts for one base only. Raises DiskFull.
+        """
+        base = self._unconfirmed.get(hosted)
+        if base is not None:
+            base_index.store(self._seams.disk, self.base_path(self.generation, hosted.record), base)
+            del self._unconfirmed[hosted]
+            hosted.recorded = base.index
+            hosted.undo.clear()
 
     # --- the end of one database ------------------------------------------------------------
     def leave(self, hosted: HostedDatabase) -> None:
@@ -369,6 +427,7 @@ class DatabaseSet:
         Its files stay, nearly empty, for the log may begin before ``index``, where it was dropped.
         The base says that they hold everything up to there, so a replay puts nothing into them.
         The caller holds the checkpointer's lock; a commit index covering ``index`` is durable.
+        Raises DiskFull, and may be repeated then.
         """
         if hosted not in self._leaving:
             return  # a snapshot has replaced everything meanwhile
@@ -378,7 +437,7 @@ class DatabaseSet:
         self._filled.pop(hosted.record.creation_index, None)
         record, disk = hosted.record, self._seams.file_disk
         path = self.file_path(self.generation, record)
-        await self._files.run(lambda: cut_file(disk, path, record.page_size))
+        await self._when_space_allows(lambda: cut_file(disk, path, record.page_size))
         self._emptied.append((index, record))
 
     async def remove_emptied(self, start: int) -> None:
@@ -394,7 +453,7 @@ class DatabaseSet:
                 gone.append(parts_record(hosted.record))
         if gone:
             self._emptied = [one for one in self._emptied if one[0] > start]
-            await self._files.run(lambda: self._remove_files(gone))
+            await self._when_space_allows(lambda: self._remove_files(gone))
 
     def _remove_files(self, gone: list[DatabaseRecord]) -> None:
         """Delete all files of these; after a power cut any may be there without the others."""
@@ -425,7 +484,7 @@ class DatabaseSet:
             if self._seams.file_disk is not self._seams.disk:
                 self._seams.file_disk.rmtree(directory)
 
-        await self._files.run(job)
+        await self._when_space_allows(job)
 
     @property
     def wal_bytes(self) -> int:
@@ -437,6 +496,13 @@ class DatabaseSet:
             if not held:
                 del self._filled[number]
         return total
+
+
+def _resume(steps: deque[Callable[[], None]]) -> None:
+    """Run and remove ``steps`` in order; after an error, another call repeats the failed one."""
+    while steps:
+        steps[0]()
+        steps.popleft()
 
 
 def check_base(datadir: DataDir, name: str, base: int, commit: int) -> None:
@@ -479,7 +545,7 @@ def put_back(
         if file is not None:
             file.fdatasync()
     except OSError as error:
-        raise DiskFailed(path=path, detail=str(error)) from error
+        raise disk_failure(path, error) from error
     finally:
         if file is not None:
             file.close()

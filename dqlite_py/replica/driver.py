@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
-from dqlite_py.errors import DataOutOfStep, ServerStopped
+from dqlite_py.errors import DataOutOfStep, DiskFull, ServerStopped
 from dqlite_py.journal.log_writer import AppendBatch, WriteResult
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import (
@@ -42,7 +42,9 @@ from dqlite_py.raft import (
     Snapshot,
     decode_conf_change,
 )
+from dqlite_py.replica.full_disk import SPACE_RETRY_S, when_space_allows
 from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.log_pace import LogPace
 from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.seams import Clock, Random, Worker
 
@@ -94,6 +96,10 @@ class InstallsSnapshots(Protocol):
 
 
 _HEARTBEAT: Final = MessageKind.HEARTBEAT
+# Ignored while the log is full: each would queue a write, or make this member the leader.
+_NEED_THE_LOG: Final = frozenset(
+    MessageKind[name] for name in ("APP", "SNAP", "VOTE", "PRE_VOTE", "TIMEOUT_NOW")
+)
 _ROUNDS_A_TURN: Final = 4
 _COMMITS_A_WRITE: Final = 32  # how far the commit index on disk may be behind when entries come
 
@@ -132,6 +138,7 @@ class Driver:
         self._moved = True  # whether role, term or leader may have
         self._appends: list[Message] = []
         self._writing = False
+        self.is_log_full = False  # a write of the log lacks space, and is being retried
         self._hard_state = storage.initial_state()[0]
         self._commit = self.durable_commit = self._hard_state.commit
         # Removals in the log that are not durably known to be committed, oldest first, and the
@@ -181,7 +188,7 @@ class Driver:
 
         The replica ends if the message shows that this member's data is not the cluster's.
         """
-        if self._stopped:
+        if self._stopped or (self.is_log_full and message.kind in _NEED_THE_LOG):
             return
         if message.kind is _HEARTBEAT and self.heartbeat_comes is not None:
             self.heartbeat_comes()
@@ -235,7 +242,8 @@ class Driver:
 
     def tick(self) -> None:
         """One heartbeat interval has passed; ``take_outputs`` must follow in this turn."""
-        self._raw.tick(int(self._clock.wall_s()))
+        if self.leads or not self.is_log_full:  # a member that cannot append does not campaign
+            self._raw.tick(int(self._clock.wall_s()))
         self._moved = True  # a transfer may have been given up, which is no news to the core
         self._wanted = True
 
@@ -416,14 +424,17 @@ class Driver:
         if not batches:
             self._stored(messages)
             return
+        self._submit(messages, batches)
+
+    def _submit(self, messages: list[Message], batches: list[AppendBatch]) -> None:
         self._writing = True
         # The others may do without a leader's disk, so that must not hold up the event loop.
         aside = self.leads and len(self._raw.configuration.voters.ids) > 1
         future = self._pace.write(batches, aside=aside)
         if future.done():  # written on the spot: the acknowledgements need not wait for a turn
-            self._written(messages, future)
+            self._written(messages, batches, future)
         else:
-            future.add_done_callback(partial(self._written, messages))
+            future.add_done_callback(partial(self._written, messages, batches))
 
     def _batch(self, message: Message) -> AppendBatch | None:
         """Return what must be written for ``message``; None if nothing that matters yet.
@@ -440,7 +451,14 @@ class Driver:
             return AppendBatch(entries=message.entries, hard_state=known)
         return AppendBatch(entries=message.entries) if message.entries else None
 
-    def _written(self, messages: list[Message], done: asyncio.Future[WriteResult]) -> None:
+    def _written(
+        self, messages: list[Message], batches: list[AppendBatch], done: asyncio.Future[WriteResult]
+    ) -> None:
+        self.is_log_full = _lacks_space(done)
+        if self.is_log_full:  # ``_writing`` stays set, so that nothing overtakes these batches
+            self._wake_waiters()
+            self._tasks.spawn(self._submit_later(messages, batches))
+            return
         self._writing = False
         result = self._result(done)
         if result is None:
@@ -449,6 +467,16 @@ class Driver:
             self._stored(messages, result)
         except Exception as failure:
             self._fail(failure)
+
+    async def _submit_later(self, messages: list[Message], batches: list[AppendBatch]) -> None:
+        await asyncio.sleep(SPACE_RETRY_S)
+        if not self._stopped:
+            self._submit(messages, batches)
+
+    def _wake_waiters(self) -> None:
+        if self._grown is not None:
+            self._grown.set_result(None)
+            self._grown = None
 
     def _result(self, done: asyncio.Future[WriteResult]) -> WriteResult | None:
         """Return what a write came to; None if the replica has stopped, maybe over it."""
@@ -489,9 +517,7 @@ class Driver:
             for response in message.responses:
                 if response.to == self._member_id:
                     self._raw.step(response)
-        if self._grown is not None:
-            self._grown.set_result(None)
-            self._grown = None
+        self._wake_waiters()
         self._wanted = True
         self.take_outputs()
 
@@ -518,31 +544,40 @@ class Driver:
             self._stored([message])
 
     async def _store(self, batch: AppendBatch) -> None:
-        result = await self._pace.write([batch])
+        result = await when_space_allows(lambda: self._pace.write([batch]))
         self._storage.publish(result)
 
-    async def written(self, index: int) -> None:
-        """Return when the log on disk has all up to ``index``, which must be committed."""
+    async def written(self, index: int, *, waits_for_space: bool = True) -> None:
+        """Return when the log on disk has all up to ``index``, which must be committed.
+
+        Unless it ``waits_for_space``, it raises DiskFull while the log is full.
+        """
         while self._raw.stable_commit < index:  # the others were quicker than this disk
             if self._stopped:
                 raise ServerStopped
+            if self.is_log_full and not waits_for_space:
+                raise DiskFull(path="the log", detail=f"entry {index} is not written yet")
             self._grown = self._grown or asyncio.get_running_loop().create_future()
             await asyncio.shield(self._grown)
 
     async def make_commit_durable(self, index: int) -> None:
         """Return when the log on disk has all up to ``index``, and a commit index >= it (rule 2).
 
-        It must be committed.
+        It must be committed. On a full disk this waits for space.
         """
+        await when_space_allows(partial(self.store_commit, index))
+
+    async def store_commit(self, index: int) -> None:
+        """Like ``make_commit_durable``, but raise DiskFull instead of waiting for space."""
         if self.durable_commit >= index:
             return
-        await self.written(index)
+        await self.written(index, waits_for_space=False)
         future = self._worker.run(lambda: self._storage.store_commit(index))
         future.add_done_callback(partial(self._commit_stored, index))
         await asyncio.shield(future)  # a client may give up; what was written must be published
 
     def _commit_stored(self, index: int, done: asyncio.Future[WriteResult]) -> None:
-        result = self._result(done)
+        result = None if _lacks_space(done) else self._result(done)
         if result is None:
             return
         try:
@@ -552,51 +587,8 @@ class Driver:
             self._fail(failure)
 
 
-_WEIGHT = 1 / 16  # of the last write in the mean
-_UNPROVED = 8.0  # times the limit: some thirty quick writes bring it down
-
-
-class LogPace:
-    """Runs log writes on the log's thread, or on the spot while the disk proves quick.
-
-    Handing a write over and hearing of its end costs two switches between threads, which for a
-    small write on a quick disk is longer than the write. On the spot it holds the event loop up, as
-    a pause would; so only small writes run there, and only while writes are quick in the mean: a
-    slow one now and then does not matter, and one that took very long outweighs many.
-    """
-
-    def __init__(
-        self, storage: RaftStorage, worker: Worker, clock: Clock, limits: ReplicaLimits
-    ) -> None:
-        self._storage = storage
-        self._worker = worker
-        self._clock = clock
-        self._limits = limits
-        # Of a write; changed by whichever thread writes.
-        self._mean_s = _UNPROVED * limits.short_write_s
-
-    def write(
-        self, batches: Sequence[AppendBatch], *, aside: bool = False
-    ) -> asyncio.Future[WriteResult]:
-        """Store ``batches``; see ``RaftStorage.write``. Durable when the result is there.
-
-        ``aside`` lets none of it run on the spot.
-        """
-        limits = self._limits
-
-        def job() -> WriteResult:
-            began_s = self._clock.now_s()
-            result = self._storage.write(batches)
-            self._mean_s += (self._clock.now_s() - began_s - self._mean_s) * _WEIGHT
-            return result
-
-        if aside or self._mean_s > limits.short_write_s:
-            return self._worker.run(job)
-        left_bytes = limits.short_write_bytes
-        for batch in batches:
-            for entry in batch.entries:
-                left_bytes -= len(entry.data)
-        return self._worker.run(job) if left_bytes < 0 else self._worker.run_short(job)
+def _lacks_space(done: asyncio.Future[WriteResult]) -> bool:
+    return not done.cancelled() and isinstance(done.exception(), DiskFull)
 
 
 class CommitNews:

@@ -22,6 +22,7 @@ from dqlite_py.errors import (
     CorruptFile,
     DamagedPage,
     DatabaseNotFound,
+    DiskFull,
     DqliteError,
     NoSoundCopy,
     OutcomeUnknown,
@@ -40,13 +41,15 @@ from dqlite_py.replica.applier import Applier, StateChanges
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
-from dqlite_py.replica.export import DatabaseCopy, Exporter, failure, keep_pace, require_room
+from dqlite_py.replica.export import DatabaseCopy, Exporter, failure, keep_pace
 from dqlite_py.replica.figures import ReplicaCounters
+from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.membership import Membership
 from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.read_index import AppliedIndex
+from dqlite_py.replica.space import require_room
 from dqlite_py.seams import Clock, Disk, Worker
 from dqlite_py.vfs.sums import ImageSums
 
@@ -248,7 +251,7 @@ class Healer:
             for member_id in others:
                 try:
                     received = await self._fetch(member_id, hosted, size_bytes)
-                except (OutcomeUnknown, RequestRefused) as refusal:
+                except (OutcomeUnknown, RequestRefused, DiskFull) as refusal:
                     refusals.append(refusal)
                     if isinstance(refusal, SnapshotDamaged) or (
                         isinstance(refusal, RequestTimeout) and self._waits_for_us(member_id)
@@ -258,7 +261,7 @@ class Healer:
                         unsound.discard(member_id)
                     continue
                 await self._replace(hosted, received)
-                return await self._files.run(partial(self._remove, hosted))
+                return await self._clean_up(hosted)
             if unsound.issuperset(others):  # they may have ended over it since
                 reason = (
                     f"{error.path} is damaged ({error.detail}), and no other server has a whole "
@@ -271,7 +274,10 @@ class Healer:
                 self._warn("no other member gives a copy yet", {"reason": reason})
                 told = reason
             await asyncio.sleep(_RETRY_S)
-        return await self._files.run(partial(self._remove, hosted))
+        return await self._clean_up(hosted)
+
+    async def _clean_up(self, hosted: HostedDatabase) -> None:
+        await when_space_allows(lambda: self._files.run(partial(self._remove, hosted)))
 
     def _waits_for_us(self, member_id: int) -> bool:
         """Whether a member needs a snapshot that this leader can not make."""

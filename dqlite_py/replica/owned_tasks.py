@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
-from dqlite_py.errors import CorruptFile, DiskFailed, Fatal
+from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, Fatal, disk_failure
 from dqlite_py.seams import Worker
 
 
@@ -84,7 +84,7 @@ class FileWorker:
     """A ``Worker`` whose jobs raise DiskFailed in place of ``OSError``.
 
     After an error of the disk nothing that was written is sure, so no job's caller may go on; as a
-    Fatal error it stops the replica wherever it comes up.
+    Fatal error it stops the replica wherever it comes up. Only DiskFull may be caught.
     """
 
     def __init__(self, worker: Worker, directory: str) -> None:
@@ -108,7 +108,7 @@ class FileWorker:
                 return job()
             except OSError as error:
                 path = str(error.filename or directory)
-                raise DiskFailed(path=path, detail=str(error)) from error
+                raise disk_failure(path, error) from error
 
         return guarded
 
@@ -123,6 +123,9 @@ class FailStopWorker:
     A job outlives a caller that is cancelled, so its error may reach no one. A later job must not
     build on what the failed one wrote: after a failed sync, the next sync succeeds without writing
     the lost pages. Later jobs therefore raise the first error, which stops the replica.
+
+    DiskFull does not count: each job that raises it leaves a state in which the next one writes the
+    same data again.
     """
 
     def __init__(self, worker: Worker) -> None:
@@ -143,7 +146,8 @@ class FailStopWorker:
         try:
             return job()
         except DiskFailed as error:
-            self._failure = error
+            if not isinstance(error, DiskFull):
+                self._failure = error
             raise
 
     def close(self) -> None:

@@ -10,6 +10,7 @@ import asyncio
 
 from dqlite_py.errors import (
     CorruptFile,
+    DiskFull,
     ReadInterrupted,
     ReadOvertaken,
     RequestTimeout,
@@ -80,6 +81,8 @@ class PageChecks:
             except CorruptFile as error:
                 if not self._databases.heals(error):
                     raise
+            except DiskFull:
+                continue  # the checksums that were learned are stored with the next checkpoint
         self._counters.checked_wall_s = self._clock.wall_s()
 
     async def _structure(self, hosted: HostedDatabase) -> None:

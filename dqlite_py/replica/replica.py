@@ -34,7 +34,7 @@ from dqlite_py.replica.reachability import (
     Whereabouts,
 )
 from dqlite_py.replica.read_index import AppliedIndex
-from dqlite_py.replica.ticks import NextSegment, StandingDisk, Ticks
+from dqlite_py.replica.ticks import FullLeader, NextSegment, StandingDisk, Ticks
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 
 T = TypeVar("T")
@@ -79,21 +79,23 @@ class Replica:
         self.call_leader = parts.router.call_leader
         self.register_call = parts.router.register
         self.wait_applied = parts.applied.wait
-        self._next_segment = NextSegment(parts.storage, parts.files, parts.tasks)
-        self._standing_disk = StandingDisk(
-            parts.raw,
-            parts.applied,
-            parts.databases.room,
-            parts.membership,
-            self._clock,
-            parts.tasks,
-            parts.settings.warn,
-        )
+        self._watch_disk(parts)
         interval_s = self._limits.tick_interval_s
         self._ticks = Ticks(parts.driver, self._clock, interval_s, parts.tasks, self._each_tick)
         self._learner_in: tuple[Catalog | None, bool] = None, True
         self._in_use_bytes = 0  # of the primary database, when last looked at
         self._serve_others(parts)
+
+    def _watch_disk(self, parts: Parts) -> None:
+        """Set up what reacts to a slow or full disk."""
+        raw, room, tasks, warn = parts.raw, parts.databases.room, parts.tasks, parts.settings.warn
+        self._next_segment = NextSegment(parts.storage, parts.files, tasks, warn)
+        self._standing_disk = StandingDisk(
+            raw, parts.applied, room, parts.membership, self._clock, tasks, warn
+        )
+        self._full_leader = FullLeader(
+            raw, parts.driver, parts.checkpointer, room, parts.membership, self._clock, tasks
+        )
 
     def _serve_others(self, parts: Parts) -> None:
         """Answer what other members ask."""
@@ -177,6 +179,7 @@ class Replica:
         parts.leadership.expire()
         self._next_segment.check()
         self._standing_disk.check()
+        self._full_leader.check()
 
     async def ready(self) -> None:
         """Return when the primary database is open here."""
@@ -424,7 +427,10 @@ class Replica:
         await self._applied.wait(index)
 
     async def checkpoint(self) -> None:
-        """Bring the database files up to the applied index; durable on return."""
+        """Bring the database files up to the applied index; durable on return.
+
+        Raises CopyRefused if the disk is full.
+        """
         await self._parts.checkpointer.now()
 
     async def check_databases(self) -> list[DatabaseCheck]:

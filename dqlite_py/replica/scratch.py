@@ -10,8 +10,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 from dqlite_py.crc32 import crc32
-from dqlite_py.errors import ServerStopped
-from dqlite_py.replica.export import failure, keep_pace, require_room
+from dqlite_py.errors import ServerStopped, disk_failure
+from dqlite_py.replica.export import keep_pace
+from dqlite_py.replica.space import NO_ROOM, require_room
 from dqlite_py.seams import Disk, DiskFile, Worker
 
 T = TypeVar("T")
@@ -62,7 +63,8 @@ class Scratch:
         try:
             self._disk.rmtree(self._directory)
         except OSError as error:
-            raise failure(self._directory, error) from error
+            if error.errno not in NO_ROOM:  # otherwise the next start deletes them
+                raise disk_failure(self._directory, error) from error
 
     def create(self, name: str) -> DiskFile:
         """(worker) Create an empty file and open it. Raises OSError."""

@@ -8,22 +8,19 @@ are held off while the files are copied. One stage serves all who need it.
 from __future__ import annotations
 
 import asyncio
-import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import field
 from functools import partial
 from hashlib import sha256
-from typing import Any, Final
-from zlib import crc32
-
-import msgpack
+from typing import Any, Final, TypeVar
 
 from dqlite_py.errors import (
+    CopyRefused,
     CorruptFile,
     DiskFailed,
+    DiskFull,
     DqliteError,
     Fatal,
-    NewerFormat,
     PeerFailed,
     SnapshotDamaged,
 )
@@ -32,28 +29,43 @@ from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.manifest import Manifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.peers.transport import PeerTransport
-from dqlite_py.raft import ConfState, Message, Snapshot, SnapshotTemporarilyUnavailable
+from dqlite_py.raft import Message, Snapshot, SnapshotTemporarilyUnavailable
 from dqlite_py.records import dataclass
 from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica import own_pages
 from dqlite_py.replica.applier import Applier, StateChanges
-from dqlite_py.replica.catalog import CatalogHistory, DatabaseRecord, Version
+from dqlite_py.replica.catalog import CatalogHistory, Version
 from dqlite_py.replica.catch_up import CatchUps
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
-from dqlite_py.replica.export import NO_ROOM, keep_pace, require_room
+from dqlite_py.replica.export import keep_pace
 from dqlite_py.replica.figures import ReplicaCounters
+from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.membership import Membership
 from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.read_index import AppliedIndex
+from dqlite_py.replica.snapshot_messages import (
+    SnapshotChunk,
+    SnapshotFile,
+    SnapshotHead,
+    decode_chunk,
+    decode_head,
+    decode_place,
+    encode_chunk,
+    encode_head,
+    encode_place,
+)
+from dqlite_py.replica.space import NO_ROOM, require_room
 from dqlite_py.replica.unfinished import SUFFIX as PARTS_SUFFIX
 from dqlite_py.replica.unfinished import packed, part_at, parts_record
 from dqlite_py.seams import Clock, Disk, DiskFile, Worker
 from dqlite_py.vfs.sums import ImageSums
+
+T = TypeVar("T")
 
 # In the data directory; what a crash leaves there goes at the next start.
 STAGING_DIRECTORY: Final = "staging"
@@ -112,6 +124,7 @@ class SnapshotSource:
         self._stage: _Stage | None = None
         self._wanted = checkpointer.snapshot_wanted
         self._streaming: set[int] = set()
+        self._full_until_s: dict[int, float] = {}  # members that had no space for a snapshot
         self.sent = 0
 
     @property
@@ -141,6 +154,9 @@ class SnapshotSource:
         """
         if self._is_witness(to):
             return self._log_start(to)
+        if self._clock.now_s() < self._full_until_s.get(to, 0.0):
+            raise SnapshotTemporarilyUnavailable
+        self._full_until_s.pop(to, None)
         stage = self._stage
         # A core refuses a snapshot whose configuration does not contain it. All other changes of
         # the catalogue after the snapshot reach the member through the log.
@@ -177,7 +193,10 @@ class SnapshotSource:
             return
         if self._clock.now_s() - stage.used_s > _KEEP_STAGE_S:
             self._stage = None
-            await self._files.run(lambda: self._disk.rmtree(stage.directory))
+            await self._remove(stage.directory)
+
+    async def _remove(self, directory: str) -> None:
+        await when_space_allows(lambda: self._files.run(partial(self._disk.rmtree, directory)))
 
     async def _make_stage(self) -> None:
         old = self._stage
@@ -198,10 +217,12 @@ class SnapshotSource:
                 if not self._databases.heals(error):
                     raise
                 copies = None
+            except (CopyRefused, DiskFull):
+                copies = None
         if copies is None:
             # No room, or a damaged file. Who waits for it may be needed for a majority, so let
             # another try. To stop would take one leader after the other away.
-            await self._files.run(lambda: self._disk.rmtree(self._directory))
+            await self._remove(self._directory)
             await self._membership.lead_elsewhere(self._storage.first_index())
             await asyncio.sleep(_NO_ROOM_S)
             return
@@ -300,7 +321,7 @@ class SnapshotSource:
         self._tasks.spawn(self._stream(message, stage))
 
     async def _stream(self, message: Message, stage: _Stage) -> None:
-        ok = False
+        ok = is_refused = False
         counters, began_s = self._counters, self._clock.now_s()
         counters.snapshots_sending[message.to] += 1
         try:
@@ -310,6 +331,8 @@ class SnapshotSource:
             self._tasks.fail(error)
         except SnapshotDamaged:
             stage.spoiled = True
+        except CopyRefused:
+            is_refused = True
         except DqliteError:
             ok = False  # reported below: the core probes this member again and asks anew
         except OSError as error:
@@ -322,6 +345,9 @@ class SnapshotSource:
             self._streaming.discard(message.to)
             stage.streams -= 1
             stage.used_s = self._clock.now_s()
+        if is_refused:  # the recipient's disk is full: do not hold the log for it meanwhile
+            self._full_until_s[message.to] = stage.used_s + _NO_ROOM_S
+            stage.used_s -= _RETRY_STREAM_S
         if ok:
             self.sent += 1
             self._catch_ups.snapshot_sent(message.to, stage.head.index, stage.used_s - began_s)
@@ -401,6 +427,7 @@ class Incoming:
     file_number: int = 0
     offset: int = 0
     complete: bool = False
+    lacks_space: bool = False  # a write or a sync has failed: the files must not be continued
     file: DiskFile | None = None
     own: dict[int, bytes] = field(default_factory=dict)  # pages of the file that were here already
     digest: Any = field(default_factory=sha256)
@@ -408,7 +435,10 @@ class Incoming:
 
 
 class SnapshotSink:
-    """Takes the calls of a SnapshotSource. Event loop only; file work on the files worker."""
+    """Takes the calls of a SnapshotSource. Event loop only; file work on the files worker.
+
+    Each call raises CopyRefused if the snapshot does not fit. What has arrived of it is deleted.
+    """
 
     def __init__(
         self,
@@ -438,10 +468,13 @@ class SnapshotSink:
             if self.busy:
                 raise PeerFailed(detail="a snapshot is being installed here")
             incoming = self._incoming
-            if incoming is None or incoming.head != head:
+            if incoming is None or incoming.head != head or incoming.lacks_space:
                 generation = self._databases.generation + 1
                 self._incoming = None
-                await self._files.run(lambda: self._start(generation, incoming))
+                try:
+                    await self._files.run(lambda: self._start(generation, incoming, head))
+                except DiskFull as error:
+                    raise CopyRefused from error
                 incoming = self._incoming = Incoming(head, generation, self._clock.now_s())
             incoming.own.clear()  # the sender asks anew, or not at all
             return encode_place(incoming.file_number, incoming.offset)
@@ -455,12 +488,38 @@ class SnapshotSink:
             self._incoming = None
             await self._files.run(lambda: self._remove(incoming.generation, incoming))
 
-    def _start(self, generation: int, abandoned: Incoming | None) -> None:
+    async def _store(self, incoming: Incoming, job: Callable[[], T]) -> T:
+        """Run a job that writes the files of ``incoming``, and give them up if it lacks space."""
+
+        def guarded() -> T:
+            if incoming.lacks_space:
+                raise CopyRefused
+            try:
+                return job()
+            except (OSError, DiskFull) as error:
+                if isinstance(error, OSError) and error.errno not in NO_ROOM:
+                    raise
+                incoming.lacks_space = True
+                raise CopyRefused from error
+
+        try:
+            return await self._files.run(guarded)
+        except CopyRefused:
+            async with self._beginning:
+                if incoming is self._incoming and not self.busy:
+                    self._incoming = None
+                    remove = partial(self._remove, incoming.generation, incoming)
+                    await when_space_allows(lambda: self._files.run(remove))
+            raise
+
+    def _start(self, generation: int, abandoned: Incoming | None, head: SnapshotHead) -> None:
         self._remove(generation, abandoned)
         directory = self._databases.directory(generation)
         for disk in self._disks():
             disk.mkdir(directory)
             disk.sync_dir(directory.rpartition("/")[0])
+        if self._file_disk.free_bytes(directory) < sum(file.size_bytes for file in head.files):
+            raise CopyRefused
 
     def _remove(self, generation: int, abandoned: Incoming | None) -> None:
         if abandoned is not None and abandoned.file is not None:
@@ -481,7 +540,7 @@ class SnapshotSink:
         whole = incoming.file_number == len(incoming.head.files)
         if whole or here != (incoming.file_number, incoming.offset):
             raise PeerFailed(detail=f"snapshot chunk {here[0]}/{here[1]} out of order")
-        await self._files.run(lambda: self._take(incoming, here, chunk.data))
+        await self._store(incoming, lambda: self._take(incoming, here, chunk.data))
         return b""
 
     async def own(self, payload: bytes) -> bytes:
@@ -499,7 +558,7 @@ class SnapshotSink:
         own = await hosted.writer.run(search)
         ends = range(0, len(named.data) // own_pages.DIGEST_BYTES * file.page_size, file.page_size)
         answer = bytes(named.offset + at in own for at in ends)
-        if not await self._files.run(lambda: self._adopt(incoming, here, own)):
+        if not await self._store(incoming, lambda: self._adopt(incoming, here, own)):
             raise PeerFailed(detail="the snapshot has gone on meanwhile")
         return answer
 
@@ -559,7 +618,7 @@ class SnapshotSink:
         incoming = self._matching(index, term)
         if incoming.file_number != len(incoming.head.files):
             raise PeerFailed(detail="snapshot is not complete")
-        await self._files.run(lambda: self._seal(incoming))
+        await self._store(incoming, lambda: self._seal(incoming))
         if not incoming.complete:  # otherwise the answer was lost
             incoming.taken_s = self._clock.now_s() - incoming.begun_s
         incoming.complete = True
@@ -656,7 +715,7 @@ class Installer:
                 conf_state=head.conf_state,
                 payload=head.catalog,
             )
-            await self._changes.store_manifest(manifest)
+            await when_space_allows(partial(self._changes.store_manifest, manifest))
             await self._changes.restart_log(manifest)
             self._databases.generation = incoming.generation
             for record in catalog.databases:
@@ -668,129 +727,3 @@ class Installer:
             self._applied.advance(head.index)
         await self._databases.remove_generation(old_generation)
         self._sink.busy = False
-
-
-# --- a snapshot on its way from one member to another --------------------------------------
-# Every message is ``u8 version | u32 crc32 of the body, seeded with the version | msgpack array``,
-# big endian: head and places decide what the receiver's log and configuration become, so they are
-# checked like the pages.
-_VERSION = 1
-_SEAL = struct.Struct(">BI")
-
-
-@dataclass(frozen=True, slots=True)
-class SnapshotFile:
-    """One database's image as of the snapshot's index."""
-
-    name: str
-    creation_index: int
-    page_size: int
-    last_frames: int
-    size_bytes: int
-    sha256: bytes
-    note: bytes = b""  # of the entry ``last_frames``; empty if the sender does not know or say it
-
-    @property
-    def record(self) -> DatabaseRecord:
-        """Which database it is."""
-        return DatabaseRecord(self.name, self.creation_index, self.page_size)
-
-
-@dataclass(frozen=True, slots=True)
-class SnapshotHead:
-    """Everything of a snapshot but the pages; ``catalog`` is an encoded Catalog."""
-
-    index: int
-    term: int
-    conf_state: ConfState
-    catalog: bytes
-    files: tuple[SnapshotFile, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class SnapshotChunk:
-    """Bytes of one file of the snapshot at (index, term), from ``offset`` on."""
-
-    index: int
-    term: int
-    file_number: int
-    offset: int
-    data: bytes
-
-
-def encode_head(head: SnapshotHead, *, with_notes: bool) -> bytes:
-    """Return the payload of a ``snapshot.begin`` call; not all members can read one with notes."""
-    conf = head.conf_state
-    files = [
-        [f.name, f.creation_index, f.page_size, f.last_frames, f.size_bytes, f.sha256, f.note]
-        for f in head.files
-    ]
-    return _seal(
-        [
-            head.index,
-            head.term,
-            [
-                list(conf.voters),
-                list(conf.voters_outgoing),
-                list(conf.learners),
-                list(conf.learners_next),
-                conf.auto_leave,
-            ],
-            head.catalog,
-            files if with_notes else [fields[:-1] for fields in files],
-        ]
-    )
-
-
-def decode_head(data: bytes) -> SnapshotHead:
-    """Inverse of ``encode_head``; raises SnapshotDamaged or NewerFormat."""
-    index, term, conf, catalog, files = _unseal(data)
-    voters, outgoing, learners, learners_next, auto_leave = conf
-    conf_state = ConfState(
-        voters=tuple(voters),
-        voters_outgoing=tuple(outgoing),
-        learners=tuple(learners),
-        learners_next=tuple(learners_next),
-        auto_leave=auto_leave,
-    )
-    return SnapshotHead(index, term, conf_state, catalog, tuple(SnapshotFile(*f) for f in files))
-
-
-def encode_chunk(chunk: SnapshotChunk) -> bytes:
-    """Return the payload of a ``snapshot.chunk`` call."""
-    return _seal([chunk.index, chunk.term, chunk.file_number, chunk.offset, chunk.data])
-
-
-def decode_chunk(data: bytes) -> SnapshotChunk:
-    """Inverse of ``encode_chunk``; raises SnapshotDamaged or NewerFormat."""
-    return SnapshotChunk(*_unseal(data))
-
-
-def encode_place(first: int, second: int) -> bytes:
-    """Return two numbers as a payload: (index, term) to finish, (file number, offset) to go on."""
-    return _seal([first, second])
-
-
-def decode_place(data: bytes) -> tuple[int, int]:
-    """Inverse of ``encode_place``; raises SnapshotDamaged or NewerFormat."""
-    first, second = _unseal(data)
-    return first, second
-
-
-def _seal(fields: list[Any]) -> bytes:
-    body: bytes = msgpack.packb(fields)
-    return _SEAL.pack(_VERSION, crc32(body, _VERSION)) + body
-
-
-def _unseal(data: bytes) -> list[Any]:
-    """Return the fields; whatever passes the checksum was written by ``_seal``."""
-    if len(data) < _SEAL.size:
-        raise SnapshotDamaged(detail="a message is too short")
-    version, checksum = _SEAL.unpack_from(data)
-    body = data[_SEAL.size :]
-    if crc32(body, version) != checksum:
-        raise SnapshotDamaged(detail="a message's checksum is wrong")
-    if version != _VERSION:
-        raise NewerFormat(path="snapshot stream", found=version, supported=_VERSION)
-    fields: list[Any] = msgpack.unpackb(body)
-    return fields

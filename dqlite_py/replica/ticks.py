@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Any, Final
+import math
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final
 
+from dqlite_py.errors import DiskFull
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.full_disk import SPACE_RETRY_S
 from dqlite_py.replica.membership import Membership
 from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.seams import Clock, Worker, until_next
 
+if TYPE_CHECKING:  # a witness imports nothing of SQLite
+    from dqlite_py.replica.checkpoints import Checkpointer
+
 _STEP_PAUSE_S: Final = 0.01
+_ALL_FULL_PAUSE_S: Final = 60.0  # between handovers to members whose disks may be full too
 _STANDS_STILL_S: Final = 3.0  # less than a request waits for consensus
 
 
@@ -94,26 +101,99 @@ class Ticks:
 
 
 class NextSegment:
-    """Zeroes the log's next segment ahead of its use, in small steps."""
+    """Zeroes the log's next segment ahead of its use, in small steps, and refills the reserve."""
 
-    def __init__(self, storage: RaftStorage, files: Worker, tasks: OwnedTasks) -> None:
+    def __init__(
+        self,
+        storage: RaftStorage,
+        files: Worker,
+        tasks: OwnedTasks,
+        warn: Callable[[str, dict[str, Any]], None],
+    ) -> None:
         self._storage = storage
         self._files = files
         self._tasks = tasks
+        self._warn = warn
         self._grows = False
+        self.lacks_space = False  # for the segment or for the reserve
 
     def check(self) -> None:
-        """Begin if there is none; to be called every tick."""
-        if not self._grows and not self._storage.has_spare():
+        """Begin if either is missing; to be called every tick."""
+        if not self._grows and not (self._storage.has_spare() and self._storage.reserve.is_whole):
             self._grows = True
             self._tasks.spawn(self._grow())
 
     async def _grow(self) -> None:
+        refilled = self._storage.reserve.is_whole or await self._has_space(self._refill)
+        prepared = await self._has_space(self._prepare)
+        if not (refilled and prepared):
+            await asyncio.sleep(SPACE_RETRY_S)
+        elif self.lacks_space:
+            self.lacks_space = False
+            self._warn("the reserve of disk space is complete again", {})
+        self._grows = False
+
+    async def _refill(self) -> None:
+        await self._files.run(self._storage.reserve.refill)
+
+    async def _prepare(self) -> None:
         more = await self._files.run(self._storage.prepare)
         while more:
             await asyncio.sleep(_STEP_PAUSE_S)
             more = await self._files.run(self._storage.prepare)
-        self._grows = False
+
+    async def _has_space(self, allocate: Callable[[], Awaitable[None]]) -> bool:
+        try:
+            await allocate()
+        except DiskFull as error:
+            if not self.lacks_space:
+                self.lacks_space = True
+                remedy = "free some space, or drop a database; no restart is needed"
+                fields = {"path": error.path, "detail": error.detail, "remedy": remedy}
+                self._warn("the disk is full; this member runs on its reserve", fields)
+            return False
+        return True
+
+
+class FullLeader:
+    """Hands the leadership over when this member's full disk holds up what others could do."""
+
+    def __init__(
+        self,
+        raw: RawNode,
+        driver: Driver,
+        checkpointer: Checkpointer,
+        room: asyncio.Event,
+        membership: Membership,
+        clock: Clock,
+        tasks: OwnedTasks,
+    ) -> None:
+        self._raw = raw
+        self._driver = driver
+        self._checkpointer = checkpointer
+        self._room = room
+        self._membership = membership
+        self._clock = clock
+        self._tasks = tasks
+        self._tried_s = -math.inf
+
+    def check(self) -> None:
+        """Hand over if that may help; to be called every tick."""
+        raw = self._raw
+        if raw.role is not Role.LEADER:
+            return
+        if self._driver.is_log_full and raw.stable_commit < raw.commit:
+            pause_s = _STANDS_STILL_S  # the others have committed without this log
+        elif self._checkpointer.lacks_space and not self._room.is_set():
+            pause_s = _ALL_FULL_PAUSE_S
+        else:
+            return
+        if self._clock.now_s() - self._tried_s >= pause_s:
+            self._tried_s = self._clock.now_s()
+            self._tasks.spawn(self._hand_over())
+
+    async def _hand_over(self) -> None:
+        await self._membership.lead_elsewhere(0)
 
 
 class StandingDisk:

@@ -10,11 +10,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
-from dqlite_py.errors import DqliteError, NoLeader, NotLeader, StartRefused
+from dqlite_py.errors import DiskFull, DqliteError, NoLeader, NotLeader, StartRefused
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.journal.log_writer import StorageLimits
@@ -38,6 +39,7 @@ from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica.catalog import CatalogHistory, Version
 from dqlite_py.replica.distances import Distances
 from dqlite_py.replica.driver import Driver, LogView, core_config
+from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.membership import LACKS, UNKNOWN, apply_change, decode_context
 from dqlite_py.replica.owned_tasks import FileWorker, OwnedTasks
@@ -54,6 +56,7 @@ HELD_CALL: Final = "log.held"
 _LOOK_S: Final = 1.0
 _MARKS: Final = 32  # in a log of full length
 _LOOKS_AFTER_A_RETURN: Final = 10
+_RESERVE_BYTES_MAX: Final = 4 << 20  # there are no checkpoints here, only the log and its manifest
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +209,7 @@ async def open_log(
             "witness from the cluster, empty the directory and join again"
         )
     found = manifest
+    limits = replace(limits, reserve_bytes=min(limits.reserve_bytes, _RESERVE_BYTES_MAX))
 
     def read() -> RaftStorage:
         return RaftStorage.open(outside.disk, datadir.raft_path, found, limits, create=False)
@@ -269,7 +273,7 @@ class Witness:
         self._ticks = Ticks(
             self.driver, outside.clock, limits.tick_interval_s, self._tasks, self._each_tick
         )
-        self._next_segment = NextSegment(self.storage, self._files, self._tasks)
+        self._next_segment = NextSegment(self.storage, self._files, self._tasks, settings.warn)
         self._absences = Absences(outside.clock, self.history, settings.warn)
         self._port = PeerPort(
             *(self.raw, self.driver, self.history, self._absences, self._tasks, outside.clock),
@@ -432,8 +436,9 @@ class Witness:
             manifest = Manifest(
                 1, snapshot.index, snapshot.term, snapshot.conf_state, snapshot.data
             )
-            await self._store(manifest)
-            installed = await self._log_worker.run(lambda: self.storage.install(manifest))
+            await when_space_allows(partial(self._store, manifest))
+            install = partial(self.storage.install, manifest)
+            installed = await when_space_allows(lambda: self._log_worker.run(install))
             self._files.run(self.storage.publish_install(installed))
             self.history.reset(Version(snapshot.index, snapshot.conf_state, catalog))
             self._start = snapshot.index
@@ -442,7 +447,7 @@ class Witness:
         self.busy = False
 
     async def _store(self, manifest: Manifest) -> None:
-        disk, folder = self._outside.disk, self._folder
+        disk, folder = self.storage.reserve.disk, self._folder
         await self._files.run(lambda: manifests.store(disk, folder, manifest))
 
     # --- the log's start ----------------------------------------------------------------------
@@ -451,11 +456,13 @@ class Witness:
         while True:
             await asyncio.sleep(_LOOK_S)
             grown = self.tail.grown(self.applied.index, self.storage.bytes_written)
-            is_due = grown or not (self._covers and self._said_covers)
+            is_short = self._next_segment.lacks_space or self.driver.is_log_full
+            is_due = grown or is_short or not (self._covers and self._said_covers)
             if self._has_news() or is_due:
                 await self._ask_who_has_what()
             if is_due:
-                await self._cut(self.tail.cut_at(self.applied.index))
+                with suppress(DiskFull):  # the log stays as it is until a later attempt
+                    await self._cut(self.tail.cut_at(self.applied.index))
             self._tell_cover()
 
     def _has_news(self) -> bool:

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from heapq import merge
-from typing import Final
+from typing import Any, Final
 
 import apsw
 
+from dqlite_py.errors import DiskFull
 from dqlite_py.records import dataclass
-from dqlite_py.vfs.wal import FILE_READ_LOCK, VirtualWal, WalIndex
+from dqlite_py.vfs.wal import FILE_READ_LOCK, MainFileOpener, VirtualWal, WalIndex, open_real_file
 
 # Whoever syncs something else waits for what is not synced here.
 UNSYNCED_BYTES_MAX: Final = 2 << 20
@@ -42,6 +43,9 @@ def copy_frames(
     ``page_count`` is the database's size there. Returns False, having written nothing, if a reader
     is in the way; it never waits for one. ``before_writing`` is told which pages will be written.
     The caller holds CHECKPOINT_LOCK. Raises apsw.Error and whatever ``before_writing`` does.
+
+    After DiskFull the file may have any part of the pages. Readers find all of them in the WAL, and
+    the next call writes all of them again.
     """
     if frames <= wal.saved:
         return True
@@ -63,9 +67,34 @@ def copy_frames(
             file.xTruncate(page_count * page_size)
         file.xSync(apsw.SQLITE_SYNC_NORMAL)
         wal.saved = frames
+    except apsw.FullError as error:
+        raise DiskFull(path="a database file", detail=str(error)) from error
     finally:
         index.unlock(FILE_READ_LOCK)
     return True
+
+
+def opener_with_reserve(
+    open_main_file: MainFileOpener | None, release: Callable[[], bool]
+) -> MainFileOpener:
+    """Return an opener whose files repeat a write that lacks space while ``release`` frees some."""
+
+    def open_file(name: Any, flags: list[int]) -> apsw.VFSFile:
+        file = (open_main_file or open_real_file)(name, flags)
+        write = file.xWrite
+
+        def retrying_write(data: bytes, offset: int) -> None:
+            while True:
+                try:
+                    return write(data, offset)
+                except apsw.FullError:
+                    if not release():
+                        raise
+
+        file.xWrite = retrying_write  # type: ignore[method-assign,assignment]
+        return file
+
+    return open_file
 
 
 def _newest_places(numbers: Sequence[int], first: int, page_count: int) -> list[int]:

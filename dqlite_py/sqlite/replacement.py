@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
-from dqlite_py.errors import DiskFailed, RequestTooLarge
+from dqlite_py.errors import DiskFull, RequestTooLarge
 from dqlite_py.vfs.frames import FrameBatch, inject
 from dqlite_py.vfs.genesis import genesis_image, page_count_of
 from dqlite_py.vfs.wal import VirtualWal, WalIndex
@@ -45,12 +44,13 @@ def write_pages(
         pages = tuple(page for page in enumerate(images, next_page) if page[0] != lock_page)
         next_page += len(images)
         batch = FrameBatch(page_size, page_count, pages)
+        is_last = next_page > page_count
         try:
-            ahead = inject(wal, index, batch, ahead, kept_frames, is_last=next_page > page_count)
-        except DiskFailed as error:
-            if getattr(error.__cause__, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
-                raise RequestTooLarge from error
-            raise
+            ahead = inject(
+                wal, index, batch, ahead, kept_frames, is_last=is_last, is_committed=False
+            )
+        except DiskFull as error:
+            raise RequestTooLarge from error
 
 
 def _first_page(image: bytes, schema_version: int, *, keys_hold: bool) -> bytes:

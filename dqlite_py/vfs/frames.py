@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import lz4.block
 
-from dqlite_py.errors import InvariantBroken
+from dqlite_py.errors import DiskFull, InvariantBroken
 from dqlite_py.vfs.sums import page_sum
 from dqlite_py.vfs.wal import (
     CHECKPOINT_LOCK,
@@ -109,12 +109,14 @@ def inject(
     kept: int = NO_LIMIT,
     *,
     is_last: bool = True,
+    is_committed: bool = True,
 ) -> int:
     """Append ``batch`` to the WAL and show it to readers, as one commit.
 
     A commit may come in several batches: ``ahead`` frames of it are behind the end of the WAL
     already, and all are shown with the last. Returns how many are there now. Memory takes the first
-    ``kept`` of a commit.
+    ``kept`` of a commit. If the disk has no space for the others, memory takes them too when Raft
+    has committed the batch; otherwise DiskFull is raised.
 
     Readers with an open snapshot keep theirs. Holds WAL_WRITE_LOCK throughout: without it a reader
     could find two unequal header copies and start a recovery. Raises InvariantBroken if a local
@@ -131,7 +133,12 @@ def inject(
             raise InvariantBroken(detail=f"WAL of {len(wal.images)} frames, index of {first}")
         numbers, images = zip(*batch.pages, strict=True)
         count = len(numbers)
-        wal.add(numbers, images, max(0, kept - ahead))
+        try:
+            wal.add(numbers, images, max(0, kept - ahead))
+        except DiskFull:
+            if not is_committed:
+                raise
+            wal.add(numbers, images, count)
         index.append(first + 1, numbers)
         if is_last:
             wal.commit_sizes[-1] = batch.page_count

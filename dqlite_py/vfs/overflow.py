@@ -5,7 +5,7 @@ from __future__ import annotations
 from array import array
 
 from dqlite_py.crc32 import crc32
-from dqlite_py.errors import DiskFailed
+from dqlite_py.errors import DiskFailed, disk_failure
 from dqlite_py.seams import Disk, DiskFile
 
 PIECE_BYTES = 64 << 20  # a multiple of every page size
@@ -54,8 +54,13 @@ class Overflow:
         if self._disk.exists(self._path):  # from between the next two lines
             self._disk.unlink(self._path)
         self._checksums[number] = array("I", [0]) * (PIECE_BYTES // page_size)
-        file = self._pieces[number] = self._disk.open(self._path, create=True)
-        self._disk.unlink(self._path)
+        file = self._disk.open(self._path, create=True)
+        try:
+            self._disk.unlink(self._path)
+        except OSError:
+            file.close()
+            raise
+        self._pieces[number] = file
         return file
 
     def read(self, length: int, offset: int) -> bytes:
@@ -74,7 +79,7 @@ class Overflow:
 
     def failure(self, error: OSError) -> DiskFailed:
         """Return what an error of ``write`` means to whoever can not do without."""
-        return DiskFailed(path=self._path, detail=str(error))
+        return disk_failure(self._path, error)
 
     def clear(self, offset: int | None = None) -> None:
         """Give the room back, or that of whole files before ``offset``."""

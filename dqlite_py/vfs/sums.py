@@ -71,6 +71,7 @@ class PageSums:
         self.sums: array[int] = array("I") if known is None else known
         self._written = 0  # the page that is being written
         self._unreliable: set[int] = set()  # forgotten pages that have not been written since
+        self._unsynced: list[int] = []  # pages written since the file was last synced
         self.unsaved: set[int] = set()  # pages whose sums have changed since somebody stored them
 
     def guard(self, file: apsw.VFSFile) -> None:
@@ -79,8 +80,7 @@ class PageSums:
         SQLite reads the end of a long value past its cache, as much of a page as it needs. The
         beginning of the first page, which it looks at before anything else, is not checked.
         """
-        read, write, truncate = file.xRead, file.xWrite, file.xTruncate
-        page_size = self._page_size
+        read, page_size = file.xRead, self._page_size
 
         def checked_read(amount: int, offset: int) -> bytes:
             if amount == page_size:  # nearly every read, so this path is kept short
@@ -99,23 +99,46 @@ class PageSums:
             self.check(data, offset, amount)
             return data
 
+        for name, method in (("xRead", checked_read), *self._noting_changes(file)):
+            setattr(file, name, method)
+
+    def _noting_changes(self, file: apsw.VFSFile) -> list[tuple[str, Callable[..., None]]]:
+        """Return the methods that change ``file``, by name; a failure forgets what is in doubt."""
+        write, sync, truncate = file.xWrite, file.xSync, file.xTruncate
+        page_size = self._page_size
+
         def summed_write(data: bytes, offset: int) -> None:
             number, rest = divmod(offset, page_size)
             if rest or len(data) != page_size:
                 raise apsw.IOError(f"{len(data)} bytes written at {offset}: not a page")
             self._written = number + 1
             self.note(number + 1, page_sum(number + 1, data))
-            write(data, offset)
-            self._written = 0
+            self._unsynced.append(number + 1)
+            try:
+                write(data, offset)
+            except apsw.Error:
+                self._forget_unsynced()
+                raise
+            finally:
+                self._written = 0
+
+        def noted_sync(flags: int) -> None:
+            try:
+                sync(flags)
+            except apsw.Error:
+                self._forget_unsynced()
+                raise
+            self._unsynced.clear()
 
         def noted_truncate(size: int) -> None:
             self.cut(size // page_size)
             truncate(size)
 
-        for name, method in (
-            ("xRead", checked_read), ("xWrite", summed_write), ("xTruncate", noted_truncate),
-        ):  # fmt: skip
-            setattr(file, name, method)
+        return [("xWrite", summed_write), ("xSync", noted_sync), ("xTruncate", noted_truncate)]
+
+    def _forget_unsynced(self) -> None:
+        self.forget(self._unsynced)
+        self._unsynced.clear()
 
     def _once_more(self, read: Callable[[int, int], bytes], number: int) -> bytes:
         """Read a page that differed; raise DamagedPageError if it does again.

@@ -28,7 +28,7 @@ from typing import Any, Final
 
 import apsw
 
-from dqlite_py.errors import CorruptFile, InvariantBroken
+from dqlite_py.errors import CorruptFile, DiskFull, InvariantBroken
 from dqlite_py.vfs.overflow import Overflow
 from dqlite_py.vfs.sums import DamagedPageError, PageSums
 
@@ -221,7 +221,7 @@ class VirtualWal:
     def add(self, numbers: Sequence[int], images: Sequence[bytes], kept: int) -> None:
         """Append frames that commit nothing, of which memory takes the first ``kept``.
 
-        Raises DiskFailed.
+        Raises DiskFailed, or DiskFull with nothing added.
         """
         rest = images[kept:] if self._overflow is not None else ()
         if self._overflow is not None and rest:
@@ -231,6 +231,8 @@ class VirtualWal:
                 pages = b"".join([one or blank for one in rest])
                 self._overflow.write(pages, at * self.page_size, self.page_size)
             except OSError as error:
+                if not self.overflowing:
+                    self._overflow.clear()
                 raise self._overflow.failure(error) from error
         self.numbers += numbers
         self.commit_sizes += [0] * len(numbers)
@@ -290,8 +292,10 @@ class VirtualWal:
         try:
             self._overflow.write(data, offset, self.page_size)
         except OSError as error:
-            if error.errno != errno.ENOSPC:
-                raise self._overflow.failure(error) from error
+            if not isinstance(failure := self._overflow.failure(error), DiskFull):
+                raise failure from error
+            if not self.overflowing:
+                self._overflow.clear()
             self.limit_hit = True
             raise apsw.FullError("no room on the disk for the transaction") from error
         if self.images[frame] is not None:
@@ -398,17 +402,24 @@ class MainFile(apsw.VFSFile):
         """Write ``data`` at ``offset``. Raises apsw.IOError, or FullError if there is no room."""
         file, write, _ = self._past_apsw()
         result = write(file, data, len(data), offset)
-        if result == apsw.SQLITE_FULL:
-            raise apsw.FullError("no room on the disk for the database file")
         if result != apsw.SQLITE_OK:
-            raise apsw.IOError(f"the file can not be written: SQLite error {result}")
+            raise self._failure("written", result)
 
     def xSync(self, flags: int) -> None:  # noqa: N802
-        """Make the file durable. Raises apsw.IOError."""
+        """Make the file durable. Raises like ``xWrite``."""
         file, _, sync = self._past_apsw()
         result = sync(file, flags)
         if result != apsw.SQLITE_OK:
-            raise apsw.IOError(f"the file can not be synced: SQLite error {result}")
+            raise self._failure("synced", result)
+
+    def _failure(self, action: str, result: int) -> apsw.Error:
+        """SQLite reports a used-up quota, and a sync that lacks space, as I/O errors."""
+        assert self._direct is not None
+        code = ctypes.c_int()
+        self._direct.file_control("main", apsw.SQLITE_FCNTL_LAST_ERRNO, ctypes.addressof(code))
+        if result == apsw.SQLITE_FULL or code.value in (errno.ENOSPC, errno.EDQUOT):
+            return apsw.FullError("no room on the disk for the database file")
+        return apsw.IOError(f"the file can not be {action}: SQLite error {result}")
 
     def _past_apsw(self) -> tuple[int, Any, Any]:
         if self._direct is None:

@@ -12,8 +12,8 @@ import pytest
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.log_writer import AppendBatch
 from dqlite_py.raft import Entry, EntryKind
-from dqlite_py.replica.driver import LogPace
 from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.log_pace import LogPace
 
 LIMITS = ReplicaLimits(short_write_bytes=1000, short_write_s=0.002)
 

@@ -7,7 +7,7 @@ import errno
 from pathlib import Path
 
 from dqlite_py.errors import CopyRefused
-from dqlite_py.replica.export import RESERVED_BYTES
+from dqlite_py.replica.space import SMALLEST_FLOORS
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     assert_identical,
@@ -61,7 +61,7 @@ def test_a_copy_leaves_the_log_its_room(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put_many(leader, "k", 30)
-        leader.disk.free = RESERVED_BYTES + 1000
+        leader.disk.free = SMALLEST_FLOORS.temporary_bytes + 1000
         assert isinstance(await outcome_of(leader.replica.copy_primary()), CopyRefused)
         leader.want_snapshot()
         await asyncio.sleep(20.0)

@@ -28,11 +28,10 @@ from dqlite_py.replica import catalog, entries
 from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.figures import ReplicaCounters
-from dqlite_py.replica.snapshots import (
+from dqlite_py.replica.snapshot_messages import (
     SnapshotChunk,
     SnapshotFile,
     SnapshotHead,
-    SnapshotSink,
     decode_chunk,
     decode_head,
     decode_place,
@@ -40,6 +39,7 @@ from dqlite_py.replica.snapshots import (
     encode_head,
     encode_place,
 )
+from dqlite_py.replica.snapshots import SnapshotSink
 from tests.kit.disk import SimulatedDisk
 
 IMAGES = {"etcd": Random(1).randbytes(300), "app": Random(2).randbytes(90)}

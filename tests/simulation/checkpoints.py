@@ -290,7 +290,7 @@ class Checkpoints(Churn):
             return None
 
         await self._until_stopped(victim, fault)
-        self.did["no room for saved pages"] += isinstance(victim.stopped_by, DiskFailed)
+        self.did["no room for saved pages"] += left < 0
         await self._restart(victim)
 
     async def _until_stopped(

@@ -174,8 +174,7 @@ class Nemesis:
             left -= 1
             if left >= 0:
                 return None
-            if not (code == errno.ENOSPC and "/staging/" in path):  # copies may find no room
-                has_failed = True
+            has_failed = True
             return OSError(code, "simulated")
 
         victim.disk.fault = fault
@@ -187,8 +186,21 @@ class Nemesis:
         victim.expected_to_stop = False
 
     async def fill_disk(self, victim: SimServer) -> None:
-        operations = ("pwrite", "create")
-        await self._fail_disk(victim, errno.ENOSPC, operations, "", "full disks")
+        """Let writes lack space for a while; the member must not stop over it."""
+        left = self.rng.randrange(0, 20)
+
+        def fault(operation: str, _path: str) -> OSError | None:
+            nonlocal left
+            if operation not in ("pwrite", "create"):
+                return None
+            left -= 1
+            return OSError(errno.ENOSPC, "simulated") if left < 0 else None
+
+        victim.disk.fault = fault
+        await asyncio.sleep(self.rng.uniform(0.5, 6.0))
+        victim.disk.fault = None
+        if left < 0:
+            self.world.coverage.hit("full disks")
 
     async def fail_sync(self, victim: SimServer) -> None:
         """Fail one sync and restart without a reboot; the dropped pages disappear later."""

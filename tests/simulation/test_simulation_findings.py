@@ -92,7 +92,7 @@ def test_an_unreadable_database_is_a_failed_disk_not_a_damaged_file(tmp_path: Pa
     assert "DiskFailed" in found
 
 
-def test_a_full_disk_under_an_arriving_snapshot_is_a_failed_disk(tmp_path: Path) -> None:
+def test_a_disk_error_under_an_arriving_snapshot_is_a_failed_disk(tmp_path: Path) -> None:
     """Seed 14: the operating system's own error came through, and no line named the file."""
 
     async def scene(cluster: SimCluster) -> None:
@@ -103,11 +103,11 @@ def test_a_full_disk_under_an_arriving_snapshot_is_a_failed_disk(tmp_path: Path)
         for member in others_than(cluster, behind):
             await member.replica.checkpoint()
 
-        def full(operation: str, path: str) -> OSError | None:
+        def broken(operation: str, path: str) -> OSError | None:
             into_snapshot = operation == "pwrite" and "/db/" in path
-            return OSError(errno.ENOSPC, "simulated") if into_snapshot else None
+            return OSError(errno.EIO, "simulated") if into_snapshot else None
 
-        behind.disk.fault = full
+        behind.disk.fault = broken
         await behind.start()
         async with asyncio.timeout(20):
             await behind.stopped.wait()

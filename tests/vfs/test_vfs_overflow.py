@@ -206,8 +206,13 @@ def test_a_full_disk_refuses_the_transaction_but_not_what_is_committed(tmp_path:
     assert outcome.batch is None
     execute(full, statement("INSERT INTO t(b) VALUES(1)"))
     full.rollback_to_committed()
-    with pytest.raises(DiskFailed):
-        follow(full, parts_of(execute(leader, FILL).batch, 7))
+    follow(full, parts_of(execute(leader, FILL).batch, 7))  # its pages stay in memory
+    rows = [
+        each.read(lambda session: list(session.execute("SELECT * FROM t")))
+        for each in (full, leader)
+    ]
+    assert rows[0]
+    assert rows[0] == rows[1]
     leader.close()
     full.close()
 
