@@ -26,7 +26,7 @@ help:
 	@echo "make kubernetes     a day of Kubernetes, also on the real etcd; KUBERNETES=--short is quicker"
 	@echo "make diff           ten minutes of random requests against this server and the real etcd"
 	@echo "make release-check  what no test notices: breakages of the code, branches, calls and texts"
-	@echo "make jepsen         ten minutes of faults on real servers, and what they broke"
+	@echo "make jepsen         faults and noisy neighbours on real servers, twenty minutes"
 	@echo "make bench          throughput, latency and costs beside the real etcd, a quarter of an hour"
 	@echo "make bench-sql      SQL beside plain sqlite3, two minutes"
 	@echo "make profile        where the leader's processor time goes"
@@ -137,6 +137,7 @@ diff: $(DEV)
 
 jepsen: $(JEPSEN)
 	$(BIN)/python -m jepsen matrix --core --seconds $(SECONDS_A_CELL) --report
+	$(BIN)/python -m jepsen noisy || test $$? = 3  # 3: it needs root, and has said so
 
 proto: $(DEV)
 	$(BIN)/python proto/generate.py

@@ -17,6 +17,10 @@ from jepsen.matrix import summary as table_of
 from jepsen.nemesis import all_nemeses
 from jepsen.nodes.ledger import clean as clean_up
 from jepsen.nodes.machine import lacking
+from jepsen.nodes.released import NotInClone
+from jepsen.noisy import sandbox, suite
+from jepsen.noisy.phases import PHASES
+from jepsen.noisy.report import render
 from jepsen.recheck import recheck
 from jepsen.run import (
     CANNOT_RUN_EXIT,
@@ -114,6 +118,30 @@ def controls(time_limit_s: float, seed: int, faults: tuple[str, ...]) -> None:
     rows = [find(control, time_limit_s, seed, click.echo) for control in chosen]
     click.echo(table(rows))
     sys.exit(0 if all(row.caught for row in rows) else 1)
+
+
+@main.command()
+@click.option("--phase", "phases", type=click.Choice(PHASES), multiple=True, help="Only these.")
+@click.option(
+    "--seconds", "phase_s", default=suite.Options.phase_s, show_default=True, help="Each."
+)
+@click.option("--seed", default=0, show_default=True)
+@click.option("--product", type=click.Choice(["dqlite", "dqlite-released"]), default="dqlite")
+@click.option("--rate", "rate_per_s", default=suite.Options.rate_per_s, show_default=True)
+@click.option("--memory-mb", default=suite.Options.memory_mb, show_default=True, help="Per server.")
+@click.option("--disk-mb", default=suite.Options.disk_mb, show_default=True, help="Per server.")
+@click.option("--out", "directory", type=click.Path(path_type=Path), default=None)
+def noisy(**fields: object) -> None:
+    """Run hostile SQL users beside a Kubernetes-like load, on capped memory and small disks."""
+    try:
+        sandbox.enter([sys.executable, "-m", "jepsen", *sys.argv[1:]])
+        options = suite.Options(**fields)  # type: ignore[arg-type]
+        outcome = suite.execute(options, lambda text: click.echo(text, err=True))
+    except (CannotRun, NotInClone) as reason:
+        click.echo(f"cannot run: {reason}", err=True)
+        sys.exit(CANNOT_RUN_EXIT)
+    click.echo(render(outcome))
+    sys.exit(0 if outcome["verdict"] == "valid" else 1)
 
 
 @main.command()

@@ -82,12 +82,17 @@ class EtcdClient:
         address: str,
         credentials: grpc.ChannelCredentials | None = None,
         login: Login | None = None,
+        *,
+        connect_timeout_s: float = 1.0,
     ) -> None:
         self.address = address
+        # gRPC uses the minimum backoff as the timeout of a connection attempt.
+        timeout = {"grpc.min_reconnect_backoff_ms": int(connect_timeout_s * 1000)}
+        options = list((dict(CHANNEL_OPTIONS) | timeout).items())
         self._channel = (
-            grpc.insecure_channel(address, options=CHANNEL_OPTIONS)
+            grpc.insecure_channel(address, options=options)
             if credentials is None
-            else grpc.secure_channel(address, credentials, options=CHANNEL_OPTIONS)
+            else grpc.secure_channel(address, credentials, options=options)
         )
         self._login = login
         self._token = ""
@@ -118,6 +123,10 @@ class EtcdClient:
         """Return a new token; raises Refused."""
         request = rpc.AuthenticateRequest(name=login.name, password=login.password)
         return str(self._send(request, timeout_s, "").token)
+
+    def use_token(self, token: str) -> None:
+        """Send this token with all later calls and streams."""
+        self._token = token
 
     def _send(self, request: Any, timeout_s: float, token: str) -> Any:
         stub = self._stubs[request.DESCRIPTOR.full_name]
@@ -154,7 +163,7 @@ class EtcdClient:
             stream.send(rpc.LeaseKeepAliveRequest(ID=lease))
             return next(stream)
 
-    def watch(self, timeout_s: float = 60.0) -> Stream:
+    def watch(self, timeout_s: float | None = 60.0) -> Stream:
         """Open a watch stream; send ``rpc.WatchRequest`` messages and iterate the answers."""
         return self._stream("/etcdserverpb.Watch/Watch", rpc.WatchResponse, timeout_s)
 
@@ -179,11 +188,16 @@ class EtcdClient:
         )
         return Stream(lambda _requests, **options: stub(request, **options), timeout_s, self._token)
 
+    def download(self, path: str, request: bytes, timeout_s: float | None) -> Stream:
+        """Call a server-streaming method with an encoded request; iterate the encoded responses."""
+        stub = self._channel.unary_stream(path)
+        return Stream(lambda _requests, **options: stub(request, **options), timeout_s, self._token)
+
     def transact(self, timeout_s: float = TIMEOUT_S) -> Stream:
         """Open the stream of one interactive transaction in SQL, which must end in time."""
         return self._stream("/dqlite.v1.SQL/Transact", sql_pb2.TransactResponse, timeout_s)
 
-    def _stream(self, path: str, answer: Any, timeout_s: float) -> Stream:
+    def _stream(self, path: str, answer: Any, timeout_s: float | None) -> Stream:
         stub = self._channel.stream_stream(
             path,
             request_serializer=lambda message: message.SerializeToString(),

@@ -180,7 +180,7 @@ class Run:
                 nemesis = kind(cluster, equipment, random, record)
                 self._drive(cluster, history, nemesis)
             crashes = self._crashes(cluster)
-            logs = self._keep_logs(cluster)
+            logs = keep_logs(cluster, self.directory)
             name = network.name
         return began | self._judge(history, name, crashes, logs, began_s)
 
@@ -310,18 +310,6 @@ class Run:
             return []
         return [f"{node.name} {crash}" for node in cluster.everyone for crash in node.crashes]
 
-    def _keep_logs(self, cluster: Cluster) -> list[str]:
-        """Copy the servers' logs to the results; returns those that hold a traceback or panic."""
-        bad = []
-        for node in cluster.everyone:
-            for log in sorted(node.address.directory.glob("log.*")):
-                kept = self.directory / f"{node.name}.{log.name}"
-                shutil.copyfile(log, kept)
-                text = kept.read_bytes()
-                if b"Traceback (most recent call last)" in text or b"panic:" in text:
-                    bad.append(kept.name)
-        return bad
-
     def _judge(
         self,
         history: HistoryWriter,
@@ -356,6 +344,19 @@ class Run:
         if self.options.report or outcome["verdict"] != "valid":
             write_report(self.directory, history.events, outcome)
         return outcome
+
+
+def keep_logs(cluster: Cluster, directory: Path) -> list[str]:
+    """Copy the servers' logs to the results; returns those that hold a traceback or panic."""
+    bad = []
+    for node in cluster.everyone:
+        for log in sorted(node.address.directory.glob("log.*")):
+            kept = directory / f"{node.name}.{log.name}"
+            shutil.copyfile(log, kept)
+            text = kept.read_bytes()
+            if b"Traceback (most recent call last)" in text or b"panic:" in text:
+                bad.append(kept.name)
+    return bad
 
 
 def cpu_s() -> dict[str, float]:

@@ -46,6 +46,7 @@ class Ledger:
             "namespaces": [],
             "links": [],
             "mounts": [],
+            "cgroups": [],
             "folders": [],
         }
         self._write()
@@ -67,7 +68,7 @@ class Ledger:
         fresh.replace(self._path)
 
     def add(self, kind: str, name: str) -> None:
-        """Record a namespace, link, mount or folder before it is made."""
+        """Record a namespace, link, mount, cgroup or folder before it is made."""
         self._entries[kind].append(name)
         self._write()
 
@@ -95,6 +96,10 @@ def undo(entries: dict[str, Any]) -> list[str]:
             os.kill(int(text), signal.SIGKILL)
             _wait_gone(int(text), started)
             done.append(f"killed process {text}")
+    for cgroup in map(Path, entries.get("cgroups", ())):
+        if cgroup.exists():
+            _remove_cgroup(cgroup)
+            done.append(f"removed cgroup {cgroup}")
     for mount in reversed(entries["mounts"]):
         if os.path.ismount(mount):
             _quiet("umount", "--lazy", mount)
@@ -147,6 +152,17 @@ def _wait_gone(pid: int, started: int) -> None:
         with suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)
         time.sleep(0.01)
+
+
+def _remove_cgroup(cgroup: Path) -> None:
+    """Kill the processes that a server left in its cgroup, and remove the cgroup."""
+    deadline = time.monotonic() + GONE_TIMEOUT_S
+    while (pids := (cgroup / "cgroup.procs").read_text().split()) and time.monotonic() < deadline:
+        for pid in map(int, pids):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        time.sleep(0.01)
+    cgroup.rmdir()
 
 
 def _quiet(*command: str) -> None:

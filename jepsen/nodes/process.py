@@ -41,6 +41,7 @@ class NodeProcess:
     def __init__(self, address: Address, ledger: Ledger) -> None:
         self.address = address
         self.name = address.name
+        self.launcher: Sequence[str] = ()  # a program that execs the rest of the command line
         self.command: Sequence[str] = ()
         self.flags: Sequence[str] = ()
         self.moved: Sequence[str] = ()
@@ -119,8 +120,8 @@ class NodeProcess:
     def _whole_command(self) -> list[str]:
         command = [*self.command, *["--witness"] * self.is_witness, *self.flags, *self.moved]
         if self.address.namespace is None:
-            return command
-        return ["ip", "netns", "exec", self.address.namespace, *command]
+            return [*self.launcher, *command]
+        return [*self.launcher, "ip", "netns", "exec", self.address.namespace, *command]
 
     def run_once(self, *flags: str, timeout_s: float) -> str:
         """Run the same line with more flags, which let it end by itself; return what it says."""

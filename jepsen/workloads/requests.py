@@ -67,9 +67,11 @@ def response_json(op: Mapping[str, Any], answer: Any) -> dict[str, Any]:
     return {"kvs": kvs, "count": answer.count, "more": answer.more}
 
 
-def ask_one(client: EtcdClient, op: Mapping[str, Any], **more: Any) -> Answer:
+def ask_one(
+    client: EtcdClient, op: Mapping[str, Any], timeout_s: float = TIMEOUT_S, **more: Any
+) -> Answer:
     """Do one op by itself."""
-    answer = client.call(message(op, **more), TIMEOUT_S)
+    answer = client.call(message(op, **more), timeout_s)
     value = {"succeeded": True, "responses": [response_json(op, answer)]}
     return Answer(value, {"revision": answer.header.revision})
 
@@ -83,14 +85,14 @@ def comparison(compare: tuple[str, str, str, Any] | list[Any]) -> rpc.Compare:
     )
 
 
-def ask_txn(client: EtcdClient, txn: Mapping[str, Any]) -> Answer:
+def ask_txn(client: EtcdClient, txn: Mapping[str, Any], timeout_s: float = TIMEOUT_S) -> Answer:
     """Do one transaction."""
     request = rpc.TxnRequest(
         compare=[comparison(each) for each in txn["compare"]],
         success=[wrapped(op) for op in txn["success"]],
         failure=[wrapped(op) for op in txn["failure"]],
     )
-    answer = client.call(request, TIMEOUT_S)
+    answer = client.call(request, timeout_s)
     ops = txn["success"] if answer.succeeded else txn["failure"]
     responses = [
         response_json(op, getattr(response, response.WhichOneof("response")))

@@ -146,9 +146,9 @@ def watch_once(session: Session, watcher: Watcher, window_s: float, until: int =
                 prev_kv=watcher.prev_kv,
                 progress_notify=True,
             )
-            responses.append(_response(first))
+            responses.append(watch_response_json(first))
             for answer in stream:
-                responses.append(_response(answer))
+                responses.append(watch_response_json(answer))
                 if answer.canceled or (until and _newest(responses) >= until):
                     break
     except Refused as refused:
@@ -184,7 +184,8 @@ def _newest(responses: Sequence[dict[str, Any]]) -> int:
     return newest
 
 
-def _response(answer: Any) -> dict[str, Any]:
+def watch_response_json(answer: Any) -> dict[str, Any]:
+    """Return a watch response in the form of the histories."""
     if answer.created:
         kind = "created"
     elif answer.canceled:

@@ -1,0 +1,118 @@
+"""The servers' machines: each has a memory cap and a small disk, and is observed throughout."""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from jepsen.nodes.equipment import free_bytes
+from jepsen.nodes.ledger import Ledger
+from jepsen.nodes.process import NodeProcess
+from jepsen.noisy.accounts import ROOT
+from jepsen.noisy.memory import MemoryCgroup, NoCgroup, take_peak_bytes
+from jepsen.noisy.sandbox import mount_disk
+
+SAMPLE_INTERVAL_S = 0.2
+BLOCK_BYTES = 4096
+
+
+@dataclass
+class Usage:
+    """The extremes of one machine over a period."""
+
+    peak_memory_bytes: int
+    min_free_bytes: int
+
+
+class Machine:
+    """Prepares a server before its first start. ``cap`` describes how memory is limited."""
+
+    def __init__(
+        self, node: NodeProcess, memory_bytes: int, disk_bytes: int, ledger: Ledger
+    ) -> None:
+        self.node = node
+        self._memory_bytes = memory_bytes
+        self.disk = node.address.directory / "disk"
+        self.file_system = mount_disk(self.disk, disk_bytes, ledger)
+        self.is_filling = False
+        for name in ("data", "tmp"):
+            (self.disk / name).mkdir(mode=0o700)
+        node.address.data_dir.symlink_to(self.disk / "data")
+        node.environment["TMPDIR"] = node.environment["SQLITE_TMPDIR"] = str(self.disk / "tmp")
+        node.login = ROOT
+        self.cgroup: MemoryCgroup | None = None
+        try:
+            if self.file_system == "tmpfs":
+                raise NoCgroup("there is no loop device, and a cgroup would count files on tmpfs")
+            self.cgroup = MemoryCgroup(node.name, memory_bytes, ledger)
+        except NoCgroup as reason:
+            self.cap = f"no cgroup, so only peak resident memory is checked ({reason})"
+        else:
+            node.launcher = self.cgroup.launcher
+            self.cap = f"enforced by cgroup v{self.cgroup.version}, without swap"
+        self._lock = threading.Lock()
+        self._usage = Usage(0, disk_bytes)
+
+    def sample(self) -> Usage:
+        """Measure, and return the extremes since ``reset``. Also fills the disk if asked to."""
+        with self._lock:
+            if self.is_filling:
+                fill(self.disk / "filler")
+            memory_bytes = take_peak_bytes(self.node.pid) if self.node.running else 0
+            if self.cgroup is None and memory_bytes > self._memory_bytes:
+                os.kill(self.node.pid, signal.SIGKILL)  # as a cgroup would, to protect the host
+            self._usage = Usage(
+                max(self._usage.peak_memory_bytes, memory_bytes),
+                min(self._usage.min_free_bytes, free_bytes(self.disk)),
+            )
+            return self._usage
+
+    def reset(self) -> None:
+        """Start a new period."""
+        with self._lock:
+            self._usage = Usage(0, free_bytes(self.disk))
+
+    def delete_filler(self) -> None:
+        """Stop filling the disk, and give the space back."""
+        with self._lock:
+            self.is_filling = False
+            (self.disk / "filler").unlink(missing_ok=True)
+
+
+def fill(path: Path) -> None:
+    """Extend a file until its file system has no free block."""
+    with path.open("ab") as file:
+        step_bytes = free_bytes(path.parent)
+        while step_bytes >= BLOCK_BYTES:
+            try:
+                os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, step_bytes)
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
+                step_bytes //= 2
+            step_bytes = min(step_bytes, free_bytes(path.parent))
+
+
+@contextmanager
+def observed(machines: list[Machine]) -> Iterator[None]:
+    """Sample the machines in a background thread."""
+    stopping = threading.Event()
+
+    def observe() -> None:
+        while not stopping.wait(SAMPLE_INTERVAL_S):
+            for machine in machines:
+                machine.sample()
+
+    thread = threading.Thread(target=observe, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopping.set()
+        thread.join()

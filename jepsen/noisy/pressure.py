@@ -1,0 +1,81 @@
+"""Evidence that a phase exerted its pressure. Without it, surviving the phase proves nothing."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from jepsen.noisy import phases
+from jepsen.noisy.accounts import GUEST
+from jepsen.noisy.floods import CONNECTIONS_PER_BATCH
+from jepsen.noisy.senders import OK
+
+BUSY_S = 1.0
+"""A request that takes this long has occupied the server or waited in its queue."""
+MIN_CONNECTIONS = {"idle connections": 3000, "unfinished uploads": 600}
+MIN_LOGINS = 10
+FULL_BYTES = 64 * 1024
+DISK_FULL = re.compile(r"disk is full|no space|space exceeded", re.IGNORECASE)
+INVALID = re.compile(
+    r"syntax error|no such (table|column|function|database)|bindings|HTTP 40[45]|UNIMPLEMENTED"
+)
+"""Errors that mean that the attack itself is wrong."""
+DENIED = re.compile(r"permission denied|auth token|authentication failed|HTTP 40[13]")
+UNDELIVERED = re.compile(r"ConnectionRefused|failed to connect")
+
+Tally = Mapping[str, Any]
+
+
+def missing_pressure(
+    phase: str, tallies: Mapping[str, Tally], min_free_bytes: list[int], disk_bytes: int
+) -> list[str]:
+    """Return what the phase has failed to do so far, given each member's least free space."""
+    missing = [
+        f"{name}: {reason}"
+        for attack in phases.attacks(phase)
+        for name in sorted({f"{attack.name} over {transport}" for transport in attack.transports})
+        if (reason := _statement_fault(attack, tallies[name]))
+    ]
+    parts = phases.parts(phase)
+    if phases.CONNECTIONS in parts:
+        missing += _too_few_connections(tallies)
+    if phases.LOGINS in parts:
+        missing += _too_few_logins(tallies)
+    if phase == phases.FILL_BY_INSERTS:
+        outcomes = [text for tally in tallies.values() for text in tally["outcomes"]]
+        if not any(map(DISK_FULL.search, outcomes)):
+            missing.append("no insert was refused for lack of space")
+        if OK not in outcomes or min(min_free_bytes) > disk_bytes // 2:
+            missing.append("the inserts did not fill even half of a disk")
+    if phases.FILL_BY_PROGRAM in parts and max(min_free_bytes) > FULL_BYTES:
+        missing.append(f"a disk never had less than {max(min_free_bytes)} bytes free")
+    return missing
+
+
+def _statement_fault(attack: phases.Attack, tally: Tally) -> str | None:
+    outcomes = [text for text in tally["outcomes"] if not UNDELIVERED.search(text)]
+    for text in outcomes:
+        if INVALID.search(text) or (DENIED.search(text) and GUEST not in attack.users):
+            return f"the request is wrong: {text}"
+    if (attack.endless or attack.unread) and OK in outcomes and attack.sql != phases.BACKUP:
+        return "the statement came to an end"
+    if not outcomes and tally["longest_s"] < BUSY_S:
+        return "no request has reached a server"
+    return None
+
+
+def _too_few_connections(tallies: Mapping[str, Tally]) -> Iterator[str]:
+    for name, minimum in MIN_CONNECTIONS.items():
+        opened = tallies[name]["outcomes"].get(OK, 0) * CONNECTIONS_PER_BATCH
+        if opened < minimum:
+            yield f"{name}: only {opened} of {minimum} were opened"
+
+
+def _too_few_logins(tallies: Mapping[str, Tally]) -> Iterator[str]:
+    for name, tally in tallies.items():
+        if " logins " in name:
+            outcomes = tally["outcomes"].items()
+            responses = sum(count for text, count in outcomes if not UNDELIVERED.search(text))
+            if responses < MIN_LOGINS:
+                yield f"{name}: only {responses} of {MIN_LOGINS} got a response"

@@ -1,0 +1,290 @@
+"""One run of the suite: set up the cluster, run the phases, and check what was recorded."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from dqlite_py.pb import rpc_pb2 as rpc
+from jepsen.checkers.set_full import check_sets
+from jepsen.checkers.watches import check_watches
+from jepsen.checkers.whole_store import KV
+from jepsen.client import Refused
+from jepsen.history import Event, pair, read_history
+from jepsen.nodes.cluster import Cluster
+from jepsen.nodes.ledger import Ledger
+from jepsen.nodes.machine import described
+from jepsen.nodes.process import NeverReady, NodeProcess
+from jepsen.nodes.products import Settings, product
+from jepsen.noisy import accounts, checks, phases
+from jepsen.noisy.child import Child, ChildFailed
+from jepsen.noisy.load import FINISH
+from jepsen.noisy.machines import Machine, observed
+from jepsen.noisy.pressure import missing_pressure
+from jepsen.noisy.recovery import NotRecovered, recover
+from jepsen.noisy.report import latencies
+from jepsen.noisy.sandbox import PrivateLoopback
+from jepsen.run import OUTCOME_FILE, commit, keep_logs, results_directory, verdict
+
+MEMBERS = 3
+TENANT_RATE_PER_S = 10.0
+EXTENSION_S = 180.0
+"""How much longer a phase may last while it has not yet exerted its pressure."""
+POLL_S = 0.5
+SETTLE_S = 0.5
+CHECK_LIMIT_S = 300.0
+LOADS = ("kubernetes", "tenant")
+
+
+@dataclass(frozen=True)
+class Options:
+    """What to run. ``quiet`` and ``together`` last twice as long as the other phases."""
+
+    phases: tuple[str, ...] = ()
+    phase_s: float = 15.0
+    seed: int = 0
+    product: str = "dqlite"
+    rate_per_s: float = 100.0
+    memory_mb: int = 512
+    disk_mb: int = 800
+    directory: Path | None = None
+
+
+def execute(options: Options, progress: Callable[[str], None]) -> dict[str, Any]:
+    """Run the suite inside the sandbox, and return the outcome that it also writes to a file."""
+    title = f"{options.product}-{options.seed}"
+    directory = options.directory or results_directory() / "noisy" / title
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(parents=True)
+    with closing(Ledger.claim()) as ledger:
+        suite = Suite(options, directory, ledger, progress)
+        suite.run()
+    outcome = suite.outcome()
+    (directory / OUTCOME_FILE).write_text(json.dumps(outcome, indent=1) + "\n")
+    return outcome
+
+
+class Suite:
+    """The order of events in one run. It stops early if a server exits or does not recover."""
+
+    def __init__(
+        self, options: Options, directory: Path, ledger: Ledger, progress: Callable[[str], None]
+    ) -> None:
+        self._options = options
+        self._directory = directory
+        self._ledger = ledger
+        self._progress = progress
+        self._machines: list[Machine] = []
+        self._loads: list[Child] = []
+        self._records: list[dict[str, Any]] = []
+        self._errors: list[str] = []
+
+    @property
+    def _nodes(self) -> list[NodeProcess]:
+        return [machine.node for machine in self._machines]
+
+    def run(self) -> None:
+        """Start the servers and the loads, run the phases, and stop everything."""
+        members = Path(tempfile.mkdtemp(prefix="jepsen-"))
+        self._ledger.add("folders", str(members))
+        server = product(self._options.product, together=True)
+        parts = server, PrivateLoopback(), self._ledger, members
+        with Cluster(*parts, settings=Settings(), prepare=self._prepare) as cluster:
+            try:
+                cluster.start(MEMBERS)
+                accounts.set_up(cluster.wait_leader().client)
+                with observed(self._machines), ExitStack() as stack:
+                    self._start_loads(stack)
+                    stack.callback(self._finish_loads)
+                    self._run_phases()
+            except (NeverReady, Refused, ChildFailed) as error:
+                self._errors.append(f"{type(error).__name__}: {error}")
+            for log in keep_logs(cluster, self._directory):
+                self._errors.append(f"{log} contains a traceback")
+
+    def _prepare(self, node: NodeProcess) -> None:
+        sizes = self._options.memory_mb * 10**6, self._options.disk_mb * 10**6
+        self._machines.append(Machine(node, *sizes, self._ledger))
+
+    def _start_loads(self, stack: ExitStack) -> None:
+        members = {
+            node.name: {
+                "client": node.address.client,
+                "metrics": f"{node.address.host}:{node.address.metrics_port}",
+            }
+            for node in self._nodes
+        }
+        self._loads = [stack.enter_context(Child(name, self._ledger)) for name in LOADS]
+        rates = self._options.rate_per_s, TENANT_RATE_PER_S
+        for name, load, rate_per_s in zip(LOADS, self._loads, rates, strict=True):
+            history = str(self._directory / f"{name}.jsonl")
+            config = {"members": members, "history": history, "rate_per_s": rate_per_s}
+            load.call({**config, "seed": self._options.seed})
+
+    def _run_phases(self) -> None:
+        leadership = self._leadership()
+        for phase in (phases.QUIET, *phases.schedule(self._options.phases, self._options.seed)):
+            self._progress(phase)
+            record = self._run_phase(phase)
+            record["leadership"] = leadership, (leadership := self._leadership())
+            record["members"] = {each.node.name: _member(each) for each in self._machines}
+            self._records.append(record)
+            if record["recovery_error"] is not None or not self._all_run():
+                break
+
+    def _finish_loads(self) -> None:
+        """Let the loads read the final state and complete their histories."""
+        for load in self._loads:
+            load.call(FINISH)
+        self._errors += [
+            f"{node.name} is not running at the end" for node in self._nodes if not node.running
+        ]
+
+    def _run_phase(self, phase: str) -> dict[str, Any]:
+        """Attack, then recover; return what was observed."""
+        record: dict[str, Any] = {"phase": phase, "missing": [], "recovery_error": None}
+        databases = {} if phase == phases.QUIET else phases.written_databases(phase)
+        with ExitStack() as stack:
+            for database in databases:
+                accounts.create_database(self._nodes[0].client, database, phases.SCHEMA)
+            attackers = self._start_attackers(phase, stack)
+            self._announce("start", phase)
+            began_s = time.monotonic()
+            if phase == phases.QUIET:
+                time.sleep(2 * self._options.phase_s)
+            else:
+                try:
+                    record |= self._attack(phase, attackers)
+                except ChildFailed as error:
+                    record["missing"] = [str(error)]
+            record["seconds"] = round(time.monotonic() - began_s, 1)
+            record["scheduler_lag_ms"] = self._announce("stop", phase)
+        began_s = time.monotonic()
+        for machine in self._machines:
+            machine.delete_filler()
+        try:
+            recover(self._nodes, databases)
+        except NotRecovered as error:
+            record["recovery_error"] = str(error)
+        record["recovery_s"] = round(time.monotonic() - began_s, 1)
+        if record["recovery_error"] is None:
+            self._announce("recovered", phase)
+            time.sleep(SETTLE_S)
+        return record
+
+    def _start_attackers(self, phase: str, stack: ExitStack) -> list[Child]:
+        """Start one process for the statements and one for each flood, so that none waits."""
+        if phase == phases.QUIET:
+            return []
+        roles = [phase, *([phases.CONNECTIONS, phases.LOGINS] if phase == phases.TOGETHER else [])]
+        attackers = [stack.enter_context(Child("attacker", self._ledger)) for _ in roles]
+        addresses = [node.address.client for node in self._nodes]
+        for role, attacker in zip(roles, attackers, strict=True):
+            attacker.call({"phase": role, "addresses": addresses, "seed": self._options.seed})
+        return attackers
+
+    def _attack(self, phase: str, attackers: list[Child]) -> dict[str, Any]:
+        """Attack until there is evidence of the pressure, and then for the phase's time."""
+        for attacker in attackers:
+            attacker.call("start")
+        if phase == phases.TOGETHER:
+            # The statements need free space at first, or they would all be refused at once.
+            self._wait(1.5 * self._options.phase_s)
+        for machine in self._machines:
+            machine.is_filling = phases.FILL_BY_PROGRAM in phases.parts(phase)
+        deadline = time.monotonic() + EXTENSION_S
+        while self._observe(phase, attackers)["missing"] and time.monotonic() < deadline:
+            if not self._wait(POLL_S):
+                break
+        self._wait(self._options.phase_s * (0.5 if phase == phases.TOGETHER else 1))
+        return self._observe(phase, attackers)
+
+    def _observe(self, phase: str, attackers: list[Child]) -> dict[str, Any]:
+        tallies = {name: tally for each in attackers for name, tally in each.call("report").items()}
+        free = [machine.sample().min_free_bytes for machine in self._machines]
+        missing = missing_pressure(phase, tallies, free, self._options.disk_mb * 10**6)
+        return {"attacks": tallies, "missing": missing}
+
+    def _wait(self, seconds: float) -> bool:
+        """Wait unless a server exits; return whether all servers run."""
+        deadline = time.monotonic() + seconds
+        while self._all_run() and (left_s := deadline - time.monotonic()) > 0:
+            time.sleep(min(left_s, POLL_S))
+        return self._all_run()
+
+    def _all_run(self) -> bool:
+        return all(node.running for node in self._nodes)
+
+    def _announce(self, event: str, phase: str) -> float:
+        """Mark an event in the histories; return the schedulers' lag since the last one in ms."""
+        return round(max(load.call([event, phase]) for load in self._loads), 1)
+
+    def _leadership(self) -> dict[str, list[int]]:
+        """Return the term and the leader according to each running member."""
+        views = {}
+        for node in self._nodes:
+            try:
+                status = node.client.call(rpc.StatusRequest(), accounts.TIMEOUT_S)
+            except Refused as error:
+                if self._all_run():
+                    self._errors.append(f"{node.name} did not report its term: {error}")
+            else:
+                views[node.name] = [status.raftTerm, status.leader]
+        return views
+
+    def outcome(self) -> dict[str, Any]:
+        """Check the histories and the observations, and return the outcome."""
+        etcd_events, tenant_events = (self._history(name) for name in LOADS)
+        etcd, tenant = pair(etcd_events), pair(tenant_events)
+        replayed = [operation for operation in etcd if operation.f in KV or operation.f == "watch"]
+        checked = [
+            checks.check_servers(self._records, self._options.memory_mb * 10**6),
+            checks.check_requests(etcd, etcd_events),
+            check_watches(replayed, etcd_events, time_limit_s=CHECK_LIMIT_S),
+            check_sets([operation for operation in tenant if operation.f != "lookup"]),
+            checks.check_pressure(self._records),
+        ]
+        results = [result.to_json() for result in checked]
+        return {
+            **asdict(self._options),
+            "directory": str(self._directory),
+            "verdict": verdict(results, self._errors, []),
+            "commit": commit(),
+            "machine": described(),
+            "load_average": round(os.getloadavg()[0], 1),
+            "memory_cap": "; ".join(sorted({machine.cap for machine in self._machines})),
+            "file_system": ", ".join(sorted({machine.file_system for machine in self._machines})),
+            "errors": self._errors,
+            "results": results,
+            "etcd": latencies(etcd, etcd_events),
+            "tenant": latencies(tenant, tenant_events),
+            "phases": self._records,
+        }
+
+    def _history(self, name: str) -> list[Event]:
+        with suppress(FileNotFoundError):  # the load never started, which is among the errors
+            return read_history(str(self._directory / f"{name}.jsonl"))
+        return []
+
+
+def _member(machine: Machine) -> dict[str, Any]:
+    """Return what happened on a machine since the last call."""
+    usage, node = machine.sample(), machine.node
+    machine.reset()
+    last_line = node.log_tail().strip().rpartition("\n")[2]
+    return {
+        **asdict(usage),
+        "is_capped": machine.cgroup is not None,
+        "oom_kills": machine.cgroup.oom_kills() if machine.cgroup else 0,
+        "exit": None
+        if node.running
+        else f"ended with {node.exit_code}; last log line: {last_line}",
+    }

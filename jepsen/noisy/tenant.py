@@ -1,0 +1,66 @@
+"""The well-behaved SQL tenant: single-row inserts and lookups through the driver."""
+
+from __future__ import annotations
+
+import itertools
+import queue
+from collections.abc import Mapping, Sequence
+from random import Random
+from typing import Any
+
+import dqlite_py
+from jepsen.client import Refused
+from jepsen.noisy.accounts import TENANT, connect
+from jepsen.noisy.child import messages
+from jepsen.noisy.load import TIMEOUT_S, Load, Step
+from jepsen.workloads.session import Answer
+
+CONNECTIONS_PER_MEMBER = 2
+
+
+class Tenant(Load):
+    """Writes the history of the ``set`` workload, with additional ``lookup`` operations."""
+
+    def open(self) -> Mapping[Step, float]:
+        self._elements = itertools.count()
+        self._pool: queue.SimpleQueue[dqlite_py.Connection] = queue.SimpleQueue()
+        for member in [*self.members.values()] * CONNECTIONS_PER_MEMBER:
+            self._pool.put(connect(TENANT, member["client"], TENANT, TIMEOUT_S))
+        return {self._add: 1, self._look_up: 1}
+
+    def close(self) -> None:
+        def read() -> Answer:
+            return Answer([value for (value,) in self._run("SELECT value FROM element")])
+
+        self.record("read", read, None, key=TENANT)
+
+    def _add(self, random: Random, due_ns: int) -> None:
+        element = next(self._elements)
+
+        def insert() -> Answer:
+            self._run("INSERT INTO element VALUES (?)", [element])
+            return Answer(element)
+
+        self.record("add", insert, due_ns, key=TENANT, value=element)
+
+    def _look_up(self, random: Random, due_ns: int) -> None:
+        query = "SELECT value FROM element WHERE rowid = ?"
+        self.record("lookup", lambda: Answer(self._run(query, [random.randrange(100)])), due_ns)
+
+    def _run(self, statement: str, parameters: Sequence[Any] = ()) -> list[Any]:
+        try:
+            connection = self._pool.get(timeout=TIMEOUT_S)
+        except queue.Empty:
+            raise Refused("RESOURCE_EXHAUSTED", "all connections are busy") from None
+        try:
+            return connection.execute(statement, parameters).fetchall()
+        except dqlite_py.OutcomeUnknown as error:
+            raise Refused("UNKNOWN", str(error)) from None
+        except dqlite_py.Error as error:
+            raise Refused("FAILED_PRECONDITION", str(error)) from None
+        finally:
+            self._pool.put(connection)
+
+
+if __name__ == "__main__":
+    Tenant(next(messages())).serve()

@@ -1,0 +1,188 @@
+"""The checkers and figures of the noisy-neighbour suite, on constructed histories."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from jepsen.history import FAIL, OK, HistoryWriter, pair
+from jepsen.nodes.ledger import Ledger
+from jepsen.noisy import memory, phases
+from jepsen.noisy.checks import NOSPACE, check_pressure, check_requests, check_servers
+from jepsen.noisy.pressure import missing_pressure
+from jepsen.noisy.report import OVERALL, latencies
+
+MB = 10**6
+REFUSAL = f"RESOURCE_EXHAUSTED: {NOSPACE}"
+
+
+class Script:
+    """A history on a clock that the test advances."""
+
+    def __init__(self, path: Path) -> None:
+        self.now_ns = 0
+        self.history = HistoryWriter(str(path), clock_ns=lambda: self.now_ns)
+
+    def mark(self, event: str, phase: str) -> None:
+        self.now_ns += 10**9
+        self.history.nemesis(event, phase)
+        self.now_ns += 10**9
+
+    def request(self, f: str, error: str | None = None, ms: int = 1, delay_ms: int = 0) -> None:
+        invocation = self.history.invoke(0, f, extra={"delay_ns": delay_ms * 10**6})
+        self.now_ns += ms * 10**6
+        self.history.complete(invocation, FAIL if error else OK, error=error)
+
+
+@pytest.fixture
+def script(tmp_path: Path) -> Iterator[Script]:
+    script = Script(tmp_path / "history.jsonl")
+    with script.history:
+        yield script
+
+
+@pytest.mark.parametrize(
+    ("mark", "f", "error", "is_allowed"),
+    [
+        (("start", "sorts"), "txn", REFUSAL, True),
+        (("stop", "sorts"), "txn", REFUSAL, True),
+        (("recovered", "sorts"), "txn", REFUSAL, False),
+        (("start", "quiet"), "txn", REFUSAL, False),
+        (("start", "sorts"), "range", REFUSAL, False),
+        (("start", "sorts"), "txn", "RESOURCE_EXHAUSTED: etcdserver: too many requests", False),
+        (("start", "sorts"), "livez", "HTTP 503: timeout", False),
+        (("start", "sorts"), "snapshot", REFUSAL, True),
+        (("start", "sorts"), "snapshot", "RESOURCE_EXHAUSTED: too many requests", False),
+    ],
+)
+def test_only_a_write_during_an_attack_may_fail_and_only_by_nospace(
+    script: Script, mark: tuple[str, str], f: str, error: str, is_allowed: bool
+) -> None:
+    script.mark(*mark)
+    script.request(f, error)
+    events = script.history.events
+    assert check_requests(pair(events), events).valid is is_allowed
+
+
+def test_latency_includes_the_delay_and_excludes_nospace_refusals(script: Script) -> None:
+    script.mark("start", "quiet")
+    script.request("txn", ms=10)
+    script.mark("start", "sorts")
+    script.request("txn", ms=20, delay_ms=30)
+    for _ in range(200):
+        script.request("txn", REFUSAL)
+    events = script.history.events
+    overall = latencies(pair(events), events)[OVERALL]
+    assert (overall["p99_ms"], overall["p99_ratio"], overall["nospace"]) == (50, 5, 200)
+
+
+def record(member: dict[str, Any], **fields: Any) -> dict[str, Any]:
+    healthy = {"peak_memory_bytes": 100 * MB, "is_capped": False, "oom_kills": 0, "exit": None}
+    return {
+        "phase": "sorts",
+        "members": {"n1": healthy | member},
+        "leadership": ({"n1": [2, 7]}, {"n1": [2, 7]}),
+        "recovery_error": None,
+        "missing": [],
+    } | fields
+
+
+@pytest.mark.parametrize(
+    ("observed", "kinds"),
+    [
+        (record({}), set()),
+        (record({"exit": "ended with 1"}), {"server exited"}),
+        (record({"is_capped": True, "oom_kills": 1}), {"out of memory"}),
+        (record({"peak_memory_bytes": 513 * MB}), {"out of memory"}),
+        (record({}, leadership=({"n1": [2, 7]}, {"n1": [3, 7]})), {"election"}),
+        (record({}, recovery_error="an SQL write on n1: disk is full"), {"no recovery"}),
+    ],
+)
+def test_each_fault_of_a_server_is_a_violation(observed: dict[str, Any], kinds: set[str]) -> None:
+    assert check_servers([observed], 512 * MB).kinds() == kinds
+
+
+@pytest.mark.parametrize(
+    ("phase", "outcomes", "longest_s", "free_bytes", "is_exerted"),
+    [
+        ("sorts", {}, 2.0, 500 * MB, True),
+        ("sorts", {"out of memory": 3}, 0.1, 500 * MB, True),
+        ("sorts", {}, 0.1, 500 * MB, False),
+        ("sorts", {"ok": 1}, 2.0, 500 * MB, False),
+        ("sorts", {'near "x": syntax error': 9}, 2.0, 500 * MB, False),
+        ("sorts", {"HTTP 403: permission denied": 9}, 2.0, 500 * MB, False),
+        ("sorts", {"ConnectionRefusedError": 9}, 0.1, 500 * MB, False),
+        ("fill-by-inserts", {"ok": 90, "database or disk is full": 1}, 0.1, 70 * MB, True),
+        ("fill-by-inserts", {"ok": 90}, 0.1, 70 * MB, False),
+        ("fill-by-inserts", {"ok": 1, "database or disk is full": 1}, 0.1, 500 * MB, False),
+        ("fill-by-program", {"ok": 1}, 0.1, 0, True),
+        ("fill-by-program", {"ok": 1}, 0.1, MB, False),
+    ],
+)
+def test_a_phase_without_pressure_leaves_the_run_undecided(
+    phase: str, outcomes: dict[str, int], longest_s: float, free_bytes: int, is_exerted: bool
+) -> None:
+    tallies = {
+        f"{attack.name} over {transport}": {"outcomes": outcomes, "longest_s": longest_s}
+        for attack in phases.attacks(phase)
+        for transport in attack.transports
+    }
+    missing = missing_pressure(phase, tallies, [free_bytes] * 3, 800 * MB)
+    verdict = check_pressure([record({}, missing=missing)]).valid
+    assert verdict == (True if is_exerted else "unknown")
+
+
+def test_the_seed_orders_the_phases_and_together_comes_last() -> None:
+    first, second = phases.schedule((), 1), phases.schedule((), 2)
+    assert first == phases.schedule((), 1) != second
+    assert sorted(first) == sorted(phases.PHASES)
+    assert first[-1] == second[-1] == phases.TOGETHER
+
+
+def test_a_cgroup_kills_a_process_above_the_cap_and_is_removed() -> None:
+    with closing(Ledger.claim()) as ledger:
+        try:
+            cgroup = memory.MemoryCgroup("test", 40 * MB, ledger)
+        except memory.NoCgroup as reason:
+            pytest.skip(str(reason))
+        allocate = [sys.executable, "-c", f"b'x' * {80 * MB}"]
+        assert subprocess.run([*cgroup.launcher, *allocate], check=False).returncode == -9
+        assert cgroup.oom_kills() == 1
+    assert not cgroup.path.exists()
+
+
+@pytest.mark.parametrize("controllers", ["cpu memory", "cpu"])
+def test_cgroup_v2_is_used_only_where_the_memory_controller_is_already_enabled(
+    controllers: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "own").write_text("0::/\n")
+    (tmp_path / "cgroup.subtree_control").write_text(controllers)
+    monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(memory, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(memory, "_has_swap", lambda: False)
+    ledger = Ledger(0, tmp_path / "ledger.json")
+    if "memory" in controllers:
+        cgroup = memory.MemoryCgroup("n1", 512 * MB, ledger)
+        assert (cgroup.path / "memory.max").read_text() == "512000000"
+    else:
+        with pytest.raises(memory.NoCgroup, match="does not enable the memory controller"):
+            memory.MemoryCgroup("n1", 512 * MB, ledger)
+    assert (tmp_path / "cgroup.subtree_control").read_text() == controllers
+
+
+def test_peak_memory_includes_a_spike_that_is_over() -> None:
+    spike = f"b'x' * {80 * MB}; print(flush=True); input()"
+    with subprocess.Popen(
+        [sys.executable, "-c", spike], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        peaks = memory.take_peak_bytes(process.pid), memory.take_peak_bytes(process.pid)
+        process.communicate(b"\n")
+    assert peaks[0] > 80 * MB > peaks[1]
