@@ -68,7 +68,7 @@ class EtcdMachine:
 
     refuses_first = True
     remembers = True
-    placed = None
+    placed = intent = None
 
     is_quick = staticmethod(commands.is_quick)
     encode_command = staticmethod(commands.encode_command)
@@ -93,7 +93,8 @@ class EtcdMachine:
         self.revision = FIRST_REVISION
         self.compact_revision = NEVER_COMPACTED
         self.compact_finished = NEVER_COMPACTED
-        self.alarms: Alarms = frozenset()
+        self._stored_alarms: Alarms = frozenset()
+        self._disk_alarms: Alarms = frozenset()  # never stored: they last while a disk is full
         self.downgrade_target = NO_DOWNGRADE
         self.activity = NOTHING  # since this process began
         self.lists = RunningLists()
@@ -119,6 +120,11 @@ class EtcdMachine:
             Kind.CREATE_INDEX: self._change_index,
             Kind.DROP_INDEX: self._change_index,
         }
+
+    @property
+    def alarms(self) -> Alarms:
+        """The committed alarms, and NOSPACE for each member whose disk is full."""
+        return self._stored_alarms | self._disk_alarms
 
     # --- subscriptions (loop) ------------------------------------------------------------------
     def subscribe(self, callback: Callable[[int], None]) -> None:
@@ -161,7 +167,7 @@ class EtcdMachine:
         kind, request = command.kind, command.request
         if command.guard is not None and not self._is_wanted(request.ID, command.guard):
             return rpc_pb2.LeaseRevokeResponse(header=self._header())
-        if self._alarms:
+        if self._alarms or self._disk_alarms:
             self._check_alarms(kind, request)
         if self.auth.writing.enabled:
             permissions.check_command(self.auth.writing, session, command)
@@ -234,7 +240,7 @@ class EtcdMachine:
         return data
 
     def _check_alarms(self, kind: Kind, request: object) -> None:
-        raised = {alarm for _, alarm in self._alarms}
+        raised = {alarm for _, alarm in self._alarms | self._disk_alarms}
         if rpc_pb2.CORRUPT in raised and kind in _STOPPED_BY_CORRUPTION:
             raise errors.CorruptCluster
         if rpc_pb2.NOSPACE in raised and kind in _GROWING:
@@ -385,7 +391,7 @@ class EtcdMachine:
         news = decode_note(note)
         self.has_schema = True
         if news.alarms is not None:
-            self.alarms = news.alarms
+            self._stored_alarms = news.alarms
         if news.auth is not None:
             self.auth.applied(news.auth)
         self.downgrade_target = news.downgrade
@@ -406,7 +412,7 @@ class EtcdMachine:
         self.has_schema = store.exists(session)
         if not self.has_schema:
             return
-        self.alarms = _load_alarms(session)
+        self._stored_alarms = _load_alarms(session)
         self.auth.reloaded(session)
         self.downgrade_target = get_meta(session, store.DOWNGRADE_TARGET, NO_DOWNGRADE)
         self._advance(
@@ -416,6 +422,10 @@ class EtcdMachine:
         )
         for tell_leases in self._lease_listeners:
             tell_leases(None)
+
+    def disks_full(self, member_ids: frozenset[int]) -> None:
+        """Show NOSPACE for these members; as leader, refuse what that alarm refuses."""
+        self._disk_alarms = frozenset((each, int(rpc_pb2.NOSPACE)) for each in member_ids)
 
     def quota_changed(self, quota_bytes: int) -> None:
         """Need no word of it: every member has a quota of its own for this database."""

@@ -38,9 +38,11 @@ SPOKEN = Versions(2, 7)
 """2: COMMIT. 3: members introduce themselves, see ``Introduction``.
 4: others' entries may stand between the parts of a transaction. 5: pages travel as deltas,
 and snapshots with notes. 6: some members are witnesses, which have no databases.
-7: pongs carry a reading of the wall clock, and log entries may have time stamps."""
+7: pongs carry a reading of the wall clock, and log entries may have time stamps. Members
+report their free disk space."""
 
 CLOCKS_VERSION = 7
+SPACE_VERSION = 7
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import field
+from functools import partial
 from typing import Any
 
 from dqlite_py.errors import InvariantBroken, StartRefused
@@ -49,6 +50,9 @@ from dqlite_py.replica.reachability import Absences, Neighbours
 from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
 from dqlite_py.replica.routing import PeerPort, Router
 from dqlite_py.replica.snapshots import STAGING_DIRECTORY, Installer, SnapshotSink, SnapshotSource
+from dqlite_py.replica.space import SpaceReport
+from dqlite_py.replica.space_ledger import SpaceLedger
+from dqlite_py.replica.space_monitor import SpaceMonitor
 from dqlite_py.replica.stamps import Stamper
 from dqlite_py.replica.unfinished import parts_record
 from dqlite_py.seams import Clock, Disk, Network, Random, Worker, Workers
@@ -160,11 +164,12 @@ class Parts:
         self.applied = AppliedIndex(started.manifest.index)
         self.tasks = OwnedTasks()
         self.counters = ReplicaCounters()
-        self._core()
+        self._core(machine)
         self._leading()
         self._others()
         self._asking(machine)
         self._state(datadir, started)
+        self._disk_space()
         self._files()
         self._damaged()
         self.driver.connect(
@@ -187,8 +192,9 @@ class Parts:
         self.peers.connect(self.transport, self.router, self.sink, self.changes.removed_here.set)
         self.peers.members_changed()
 
-    def _core(self) -> None:
-        """The Raft core."""
+    def _core(self, machine: RoutedMachine) -> None:
+        """The Raft core, and the account of the members' disks."""
+        self.ledger = SpaceLedger(partial(self._disks_full, machine))
         world, limits = self.world, self.settings.limits
 
         def snapshot(to: int) -> Snapshot:
@@ -233,6 +239,7 @@ class Parts:
             limits,
             self.settings.report,
             lambda: self.neighbours,
+            self.ledger,
         )
 
     def _read_cluster_time(self) -> Reading:
@@ -353,6 +360,24 @@ class Parts:
             self.tasks,
             self.counters,
         )
+
+    def _disk_space(self) -> None:
+        """The exchange of free-space reports."""
+        self.space = SpaceMonitor(
+            *(self.raw, self.history, self.transport, self.ledger, self.measure_space),
+            *(self.world.clock, self.tasks, self.settings.warn, self.settings.report),
+        )
+
+    def measure_space(self) -> SpaceReport:
+        """Return this member's free-space report. Raises DiskFailed."""
+        owed_bytes = self.storage.unallocated_bytes + sum(
+            hosted.db.checkpoint_bytes for hosted in self.databases.hosted if hosted.sql_open
+        )
+        return SpaceReport.measure(self.world.disk, self.folder, owed_bytes, self.applied.index)
+
+    def _disks_full(self, machine: RoutedMachine, member_ids: frozenset[int]) -> None:
+        machine.disks_full(member_ids)
+        self.space.announce()
 
     def _files(self) -> None:
         """From file to file between members, and from file to client."""

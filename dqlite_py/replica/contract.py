@@ -48,6 +48,25 @@ class Command(Protocol):
         """Whether it is one of many long steps of the server's own work, which share no entry."""
 
 
+class WriteIntent(Protocol):
+    """Describes the running transaction of a database to its budget. Writer thread only."""
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether it may be refused; the machine's own opening transaction may not."""
+
+    @property
+    def only_deletes(self) -> bool:
+        """Whether it has only removed data so far, and may therefore use more of a full disk."""
+
+    @property
+    def hidden_bytes(self) -> int:
+        """An upper bound for its growth that does not count against the database's quota."""
+
+    def reset(self) -> None:
+        """A new transaction begins."""
+
+
 class Machine(Protocol):
     """The state machine kept in one database. Methods marked (writer) run on its writer thread
     inside a transaction, on the leader only; those marked (loop) run on the event loop."""
@@ -58,6 +77,10 @@ class Machine(Protocol):
     remembers: bool
     """Whether memory follows the tables: its database is then open for SQL all the time, and told
     by ``reloaded`` of what is in it. Otherwise it is opened when somebody wants it."""
+
+    @property
+    def intent(self) -> WriteIntent | None:
+        """Describes its transactions; None if free space and the quota never end one."""
 
     @property
     def placed(self) -> Callable[[Sequence[Any], int, bool], None] | None:
@@ -117,6 +140,9 @@ class Machine(Protocol):
 
 class RoutedMachine(Machine, Protocol):
     """The machine of the database that every cluster has: any member takes its commands."""
+
+    def disks_full(self, member_ids: frozenset[int]) -> None:
+        """(loop) These members have no space for keys: refuse commands that add data, if any."""
 
     def encode_command(self, command: Any) -> bytes:
         """(loop) Serialise a command for forwarding to the leader."""
@@ -286,6 +312,9 @@ class ReplicaPort(Protocol):
 
     async def read_gated(self, query: Callable[[Session], T]) -> T:
         """Like ``read``, but return only once everything ``query`` saw is committed."""
+
+    async def require_space(self, size_bytes: int) -> None:
+        """On the leader: raise StatementError unless a database of this size fits everywhere."""
 
     async def copy_primary(self) -> DatabaseCopy:
         """Copy the database as it is at one applied index. See ``export.Exporter.copy``."""

@@ -27,6 +27,7 @@ from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.pipeline import Pipeline
 from dqlite_py.replica.reachability import Neighbours
 from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
+from dqlite_py.replica.space_ledger import SpaceLedger
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import Database
 
@@ -62,6 +63,7 @@ class Leadership:
         limits: ReplicaLimits,
         report: Callable[[str, dict[str, Any]], None],
         neighbours: Callable[[], Neighbours],
+        ledger: SpaceLedger,
     ) -> None:
         """``neighbours`` are asked which versions of the peer protocol the members speak."""
         self._raw = raw
@@ -74,6 +76,7 @@ class Leadership:
         self._limits = limits
         self._report = report
         self._neighbours = neighbours
+        self._ledger = ledger
         self._transaction_bytes = limits.entry_frames_bytes_max
         self.deltas_gate = FormatGate(limits.deltas_after_s)
         self.stamper = driver.stamper
@@ -180,6 +183,7 @@ class Leadership:
             self.transaction_bytes,
             self.deltas,
             self._applied,
+            self._ledger,
         )
         number = hosted.record.creation_index
         self._seats[number] = self.resting[number] = seat = _Seat(hosted, pipeline)

@@ -23,6 +23,8 @@ from dqlite_py.replica.hosted import HostedDatabase, Request, Speculation
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
+from dqlite_py.replica.space_ledger import SpaceLedger
+from dqlite_py.replica.write_budget import budget_for
 from dqlite_py.replica.write_turns import Gathering, Turns, WriteQueue, fail, give
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import BatchOutcome
@@ -48,6 +50,7 @@ class Pipeline:
         transaction_bytes: Callable[[], int],
         deltas: Callable[[], bool],
         applied: AppliedIndex,
+        ledger: SpaceLedger,
     ) -> None:
         """``room`` is set while the virtual WALs may grow. ``refused`` takes back what was executed
         when it could not be proposed, and lets nothing be executed on it for now.
@@ -66,12 +69,14 @@ class Pipeline:
             transaction_bytes = partial(int, limits.entry_frames_bytes_max)
         self._transaction_bytes = transaction_bytes
         self._deltas = deltas
+        self._ledger = ledger
+        self._budget = hosted.db.budget = budget_for(hosted, ledger, limits)
+        self._command_bytes = 0  # of the batch that is executing
         self._queue = WriteQueue(limits, clock)
         self._steps = WriteQueue(limits, clock)
         self._step_next = True  # commands have been executed since the last step
         self._executing: list[Request] | None = None
-        self._pumping = False
-        self._nested = False
+        self._pumping = self._nested = False
         self.term = 0  # in which batches may be executed; 0 while this member does not lead
         self._epoch = 0
         self._opened = False
@@ -131,6 +136,8 @@ class Pipeline:
         self._steps.fail(NotLeader)
         self.turns.fail(NotLeader)
         self._executing = None
+        if self._budget is not None:
+            self._budget.release()
         self._check_drained()
         return speculative
 
@@ -202,6 +209,8 @@ class Pipeline:
         if not self.term or self._executing is not None:
             return
         queued, turns = len(self._queue.waiting) + len(self._steps.waiting), self.turns
+        if self._budget is not None and turns.current is None:
+            self._budget.release()
         if self._opened and not queued and turns.current is None and not turns.waiting:
             return  # as mostly, with few clients
         try:
@@ -228,6 +237,8 @@ class Pipeline:
             return
         if turns.waiting and turns.is_next(queued):
             if not hosted.speculation:
+                if self._budget is not None:
+                    self._budget.reserve()
                 turns.grant()
             return
         taken = self._next_batch()
@@ -267,6 +278,11 @@ class Pipeline:
             jobs.append(partial(machine.execute, command=request.command))
             left_bytes -= request.size_bytes
             short = short and left_bytes >= 0 and machine.is_quick(request.command)
+        self._command_bytes = limits.short_job_bytes - left_bytes
+        if self._budget is not None:
+            self._budget.reserve()
+        elif machine.remembers:  # once in the log and once in the file
+            self._ledger.expect_keys(2 * self._command_bytes)
         batch = partial(
             self._hosted.db.execute_batch,
             jobs or [partial(machine.open, newest=self._hosted.last_note)],
@@ -353,6 +369,7 @@ class Pipeline:
             proposed.append(index)
             self._driver.kick()
         self._executing = None
+        self._charge(proposed[-1], len(changed.frames) * hosted.record.page_size)
         self._proposed(number, taken, outcome, note, proposed[-1])
         self.pump()
 
@@ -415,7 +432,16 @@ class Pipeline:
             # Not this pipeline's batch any more, but it changed the WAL: roll it back.
             self._refused(hosted)
             return
+        self._charge(index, len(data))
         self._proposed(number, taken, outcome, note, index)
+
+    def _charge(self, index: int, logged_bytes: int) -> None:
+        """Count a proposed batch against the members' disks."""
+        if self._budget is not None:
+            self._budget.charge(index)
+        else:
+            cost_bytes, keys = logged_bytes + self._command_bytes, self._machine.remembers
+            self._ledger.charge(index, cost_bytes, logged_bytes, keys=keys)
 
     def _proposed(
         self, number: int, taken: list[Request], outcome: BatchOutcome, note: bytes, index: int

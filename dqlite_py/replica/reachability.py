@@ -14,6 +14,7 @@ from dqlite_py.config import DEFAULT_PEER_URLS
 from dqlite_py.config.data_directory import PEER_URLS_FILE
 from dqlite_py.errors import (
     BadLeaderTransferee,
+    DiskFull,
     DqliteError,
     NoLeader,
     NotLeader,
@@ -426,8 +427,9 @@ class OwnAddresses:
                 except PeerUrlExists:
                     return False
         if set(self._last) != set(self._urls):
-            await self._files.run(self._store)
-            self._last = list(self._urls)
+            with suppress(DiskFull):  # the file is a hint, and the next start writes it
+                await self._files.run(self._store)
+                self._last = list(self._urls)
         return True
 
     def _has_moved(self, record: Member) -> bool | None:

@@ -34,7 +34,9 @@ from dqlite_py.replica.reachability import (
     Whereabouts,
 )
 from dqlite_py.replica.read_index import AppliedIndex
+from dqlite_py.replica.space import REPORT_CALL, SpaceReport
 from dqlite_py.replica.ticks import FullLeader, NextSegment, StandingDisk, Ticks
+from dqlite_py.replica.write_budget import cost_of, refusal_for
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 
 T = TypeVar("T")
@@ -106,6 +108,7 @@ class Replica:
         register("member.update", self._serve_update)
         register("leader.transfer", self._serve_transfer)
         register("log.held", parts.membership.serve_held)
+        register(REPORT_CALL, parts.space.serve)
         register("snapshot.begin", parts.sink.begin)
         register("snapshot.chunk", parts.sink.chunk)
         register(own_pages.CALL, parts.sink.own)
@@ -177,6 +180,7 @@ class Replica:
         parts.stamper.read_time()
         self._unanswered.check()
         parts.leadership.expire()
+        parts.space.check()
         self._next_segment.check()
         self._standing_disk.check()
         self._full_leader.check()
@@ -326,6 +330,18 @@ class Replica:
     def members_before(self, version: int) -> list[Member]:
         """Return who does not speak this version of the peer protocol, as last heard."""
         return self._neighbours.members_before(version)
+
+    def disk_space(self) -> SpaceReport:
+        """Return the state of this member's disk. Raises DiskFailed."""
+        return self._parts.measure_space()
+
+    async def require_space(self, size_bytes: int) -> None:
+        """On the leader: raise StatementError unless a database of this size fits everywhere."""
+        await self._parts.space.refresh()
+        cost = cost_of(size_bytes, size_bytes, self._limits.undivided_frames_bytes_max)
+        shortage = self._parts.ledger.shortage(cost, lambda floors: floors.sql_bytes)
+        if shortage is not None:
+            raise refusal_for(shortage)
 
     def add_leadership_listener(self, listener: LeadershipListener) -> None:
         """Subscribe; told at once if this member already leads."""

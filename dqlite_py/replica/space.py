@@ -8,12 +8,17 @@ deletions that free space.
 from __future__ import annotations
 
 import errno
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
+import msgpack
+
+from dqlite_py.errors import DiskFailed
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 
 NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
+REPORT_CALL: Final = "space.report"
 
 _MIB: Final = 1 << 20
 
@@ -44,11 +49,47 @@ class Floors:
             temporary_bytes=sql_bytes - step_bytes,
             in_place_bytes=sql_bytes - 2 * step_bytes,
             keys_bytes=keys_bytes,
-            reserve_bytes=keys_bytes // 2,
+            reserve_bytes=keys_bytes // 4,
         )
 
 
 SMALLEST_FLOORS: Final = Floors.for_capacity(0)
+
+
+class SpaceReport(NamedTuple):
+    """The state of one member's disk, as it travels between members."""
+
+    free_bytes: int
+    capacity_bytes: int
+    available_bytes: int  # free, minus what the applied entries still need; may be negative
+    applied_index: int
+
+    @staticmethod
+    def measure(disk: Disk, directory: str, owed_bytes: int, applied_index: int) -> SpaceReport:
+        """Return the report of a member that has yet to write ``owed_bytes``. Raises DiskFailed.
+
+        It reads no block of the disk, so the event loop may call it.
+        """
+        try:
+            free_bytes, capacity_bytes = disk.free_bytes(directory), disk.capacity_bytes(directory)
+        except OSError as error:
+            raise DiskFailed(path=directory, detail=str(error)) from error
+        return SpaceReport(free_bytes, capacity_bytes, free_bytes - owed_bytes, applied_index)
+
+    @staticmethod
+    def unpack(fields: Sequence[int]) -> SpaceReport:
+        """Return a received report; fields of later versions are ignored."""
+        return SpaceReport(*fields[: len(SpaceReport._fields)])
+
+    def encode(self) -> bytes:
+        """Return the response to ``REPORT_CALL``."""
+        packed: bytes = msgpack.packb(self)
+        return packed
+
+    @property
+    def floors(self) -> Floors:
+        """The floors of this disk."""
+        return Floors.for_capacity(self.capacity_bytes)
 
 
 def temporary_room_bytes(disk: Disk, directory: str) -> int:

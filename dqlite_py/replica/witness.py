@@ -46,6 +46,7 @@ from dqlite_py.replica.owned_tasks import FileWorker, OwnedTasks
 from dqlite_py.replica.reachability import Absences, Neighbours, OwnAddresses, Whereabouts
 from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.routing import PeerPort
+from dqlite_py.replica.space import REPORT_CALL, SpaceReport
 from dqlite_py.replica.ticks import NextSegment, Ticks
 from dqlite_py.seams import Clock, Disk, Network, Random, Worker, Workers
 
@@ -289,6 +290,7 @@ class Witness:
         )
         self._distances = Distances(self.raw, self.transport, limits, outside.clock, settings.warn)
         self.calls = WitnessCalls(self.raw, self.transport)
+        self.calls.register(REPORT_CALL, self._serve_space)
         self.neighbours = Neighbours(
             *(self.member_id, self.raw, self.history, self.transport, self._absences),
             identity.versions,
@@ -361,6 +363,14 @@ class Witness:
     def log_start(self) -> int:
         """The last index that has been forgotten."""
         return self._start
+
+    def disk_space(self) -> SpaceReport:
+        """Return the state of this witness's disk. Raises DiskFailed."""
+        owed_bytes = self.storage.unallocated_bytes
+        return SpaceReport.measure(self._outside.disk, self._folder, owed_bytes, self.applied.index)
+
+    async def _serve_space(self, _payload: bytes) -> bytes:
+        return self.disk_space().encode()
 
     # --- what the driver gives it -----------------------------------------------------------
     def check(self) -> None:

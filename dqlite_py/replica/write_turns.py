@@ -27,6 +27,7 @@ from dqlite_py.replica.hosted import HostedDatabase, Request
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.read_index import ReadBarrier
+from dqlite_py.replica.write_budget import WriteBudget
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import BatchOutcome
 from dqlite_py.sqlite.replacement import Replacement
@@ -390,6 +391,14 @@ class Transaction:
         """
         database = self._hosted.db
         return self._finish(lambda: (database.within(last), database.commit()))
+
+    def reserve_space(self, size_bytes: int) -> None:
+        """(writer) Reserve disk space for a replacement of this size; raises RequestRefused."""
+        budget = self._hosted.db.budget
+        if isinstance(budget, WriteBudget) and (
+            refusal := budget.spend_space(size_bytes, size_bytes)
+        ):
+            raise refusal
 
     def replace(self, last: Callable[[Session], tuple[T, Replacement | None]]) -> Awaitable[T]:
         """Like ``commit``, but commit the pages that ``last`` returns instead of what was written.

@@ -14,6 +14,7 @@ from dqlite_py.replica.contract import Session
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.sql import keys, values
 from dqlite_py.sql.changes import Changes
+from dqlite_py.sql.intent import SqlIntent
 from dqlite_py.sql.limits import SqlLimits, Work
 from dqlite_py.sqlite import change_log
 from dqlite_py.sqlite.connections import SQLITE_VERSION
@@ -98,6 +99,7 @@ class SqlMachine:
         self._begins = False
         self._stamped_schema: int | None = None  # token of the last schema that was stamped
         self.changes = Changes()
+        self.intent = SqlIntent(has_quota=bool(quota_bytes))
         self._next_change: asyncio.Future[None] | None = None
 
     def is_quick(self, command: Asked) -> bool:  # noqa: ARG002 (the contract's shape)
@@ -110,7 +112,7 @@ class SqlMachine:
         Versions of this program that leave no note leave no stamp either, and write no changes
         down.
         """
-        self._begins = True
+        self._begins, self.intent.is_limited = True, False
         if newest != _OWN_NOTE or not is_stamped(session):
             for one in renew(session):
                 log.warning(
@@ -198,6 +200,7 @@ class SqlMachine:
         tables: Tables = NONE
         try:
             for statement in command.statements:
+                self.intent.starts(session, statements, statement.sql)
                 try:
                     result = statements.run(statement.sql, values.parameters(statement))
                 except StatementError as error:
@@ -207,6 +210,7 @@ class SqlMachine:
                     response.refused.append(values.statement_error(error))
                     response.results.add()
                     continue
+                self.intent.ended(writes=result.writes)
                 response.results.append(values.result(result))
                 writes |= result.writes
                 tables = joined(tables, result.tables)
@@ -274,6 +278,7 @@ class SqlMachine:
     def quota_changed(self, quota_bytes: int) -> None:
         """Hold requests to another quota from the next one on."""
         self._quota_bytes = quota_bytes
+        self.intent.has_quota = bool(quota_bytes)
 
 
 def _repeated(entry: int, stored: bytes, *, may_read: bool) -> Outcome:

@@ -24,7 +24,6 @@ from dqlite_py.errors import (
     LeaderChanged,
     NoLeader,
     NotLeader,
-    OutcomeUnknown,
     PeerFailed,
     PeerUnreachable,
     RequestTimeout,
@@ -55,11 +54,8 @@ from dqlite_py.sqlite.statements import (
 T = TypeVar("T")
 STEP: Final = "sql.restore"
 ABORT: Final = "sql.restore.abort"
-FREE_SPACE: Final = "sql.restore.free_space"
 UPLOADS_MAX: Final = 8  # at a time on the leader; each has a thread
 IDLE_S: Final = 90.0  # after which the leader deletes an upload whose member has gone silent
-# The log, the overflow of the WAL and the database file each hold the pages for a while.
-COPIES_ON_MEMBER: Final = 3
 _SLOWEST_BYTES_PER_S: Final = 1 << 20  # time limits grow with the file at this rate
 _SHORT_CALL_S: Final = 1.0
 _ID_BYTES: Final = 16
@@ -121,7 +117,6 @@ class Restores:
         self._uploads: dict[bytes, _Spooled] = {}
         replica.register_call(STEP, self._serve_step)
         replica.register_call(ABORT, self._serve_abort)
-        replica.register_call(FREE_SPACE, self._serve_free_space)
 
     def upload(self) -> Upload:
         """Return the end of a new restore that a client of this member talks to."""
@@ -153,7 +148,7 @@ class Restores:
         require_write(await self._book.known(), caller, begin.database)
         page_size, _ = await databases.read(begin.database, _page_size)
         # Unless it has many free pages, the file is rebuilt at about its size.
-        await self._require_space(begin.size_bytes, copies=2)
+        await self._replica.require_space(begin.size_bytes)
         if len(self._uploads) >= UPLOADS_MAX:
             raise TooManyRequests
         self._discard(upload_id)
@@ -216,7 +211,7 @@ class Restores:
             return _contained(partial(image.prepare, upload.page_size))
 
         size_bytes = await upload.scratch.run(prepare)
-        await self._require_space(size_bytes, copies=COPIES_ON_MEMBER)
+        await self._replica.require_space(size_bytes)
         held = await self._hold(upload.begin.database)
         last = partial(_replacement, upload, user, image, held, work)
         try:
@@ -239,31 +234,6 @@ class Restores:
             except RequestTimeout:
                 continue
         raise refused(BUSY, "the database is locked by another writer")
-
-    # --- disk space -----------------------------------------------------------------------------
-    async def _require_space(self, size_bytes: int, *, copies: int) -> None:
-        """Refuse a restore that would fill the disk of a member, which would stop that member.
-
-        Members that are unreachable or of an older release are not checked.
-        """
-        members = self._replica.members()
-        free = await asyncio.gather(*(self._free_bytes(member.id) for member in members))
-        for member, free_bytes in zip(members, free, strict=True):
-            needed_bytes = size_bytes * (1 if member.is_witness else copies)
-            if free_bytes < needed_bytes:
-                sizes = f"{_mib(needed_bytes)} needed, {_mib(free_bytes)} available"
-                raise refused(FULL, f"{member.name} lacks disk space ({sizes})")
-
-    async def _free_bytes(self, member_id: int) -> float:
-        try:
-            response = await self._replica.call_member(member_id, FREE_SPACE, b"", _SHORT_CALL_S)
-        except (PeerUnreachable, PeerFailed, OutcomeUnknown):
-            return math.inf
-        return int(msgpack.unpackb(response))
-
-    async def _serve_free_space(self, _payload: bytes) -> bytes:
-        packed: bytes = msgpack.packb(await self._replica.databases.available_bytes())
-        return packed
 
 
 def _contained(job: Callable[[], T]) -> T:
@@ -307,6 +277,7 @@ def _replacement(
         sizes = f"it needs {_mib(size_bytes)}, and the limit is {_mib(held.max_replacement_bytes)}"
         remedy = "Run `dqlite-py status --cluster`, then start, upgrade or remove that server"
         raise refused(TOO_LARGE, f"{sizes} while a server is missing or older", remedy)
+    held.reserve_space(size_bytes)
     return Outcome(pb.ExecuteResponse(), writes=True, tables=None), image.pages
 
 

@@ -359,6 +359,8 @@ def _run_one(session: Session, found: _Open, request: pb.TransactRequest) -> pb.
         state=found.news(request),
         may_write=True,
     )
+    assert isinstance(held.machine, SqlMachine)
+    held.machine.intent.starts(session, statements, request.execute.sql)
     if request.HasField("write_blob"):
         blob = request.write_blob
         found.wrote(frozenset((blob.table.lower(),)))
@@ -374,6 +376,7 @@ def _run_one(session: Session, found: _Open, request: pb.TransactRequest) -> pb.
         found.is_tentative = found.is_tentative and not statements.compiles(request.execute.sql)
         raise
     found.is_tentative = False
+    held.machine.intent.ended(writes=result.writes)
     if result.writes:
         found.wrote(result.tables)
     return values.result(result, packs_rows=found.packs_rows)

@@ -12,7 +12,7 @@ class StatementMachine:
 
     refuses_first = False
     remembers = False
-    placed = None
+    placed = intent = None
 
     def is_quick(self, command: str) -> bool:
         return len(command) < 100

@@ -17,6 +17,7 @@ from dqlite_py.errors import CopyRefused, DamagedPage, NoSoundCopy, SnapshotDama
 from dqlite_py.replica import hosted
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.page_checks import damage_of
+from dqlite_py.replica.space import SMALLEST_FLOORS
 from dqlite_py.vfs.sums import UNKNOWN
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import join
@@ -531,7 +532,8 @@ def test_what_is_written_until_another_file_comes_is_not_in_memory(tmp_path: Any
         leader_of(cluster).replica.retain_log_after(0)  # so that no snapshot replaces the file
         await victim.crash()
         damage(victim, page=1)
-        victim.disk.free, free_bytes = 0, victim.disk.free
+        # Enough for keys, but not for a copy.
+        victim.disk.free, free_bytes = SMALLEST_FLOORS.temporary_bytes, victim.disk.free
         await victim.start()
         for number in range(6):
             await put_many(leader_of(cluster), f"more-{number}-", 60, 3000)

@@ -21,6 +21,7 @@ from dqlite_py.errors import (
 from dqlite_py.replica.hosted import Damage
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.pipeline import Pipeline
+from dqlite_py.replica.space_ledger import SpaceLedger
 from dqlite_py.sqlite.database import BatchOutcome
 from tests.kit.loop import run_virtual
 
@@ -64,7 +65,7 @@ class World:
         )  # fmt: skip
         machine = SimpleNamespace(mark=None, restore=None, open=lambda _, newest: None,
                                   refuses_first=True, remembers=True, placed=None,
-                                  is_quick=lambda command: False,
+                                  intent=None, is_quick=lambda command: False,
                                   execute=lambda session, command: command)  # fmt: skip
         hosted.machine = machine
         around: Any = SimpleNamespace(
@@ -83,6 +84,7 @@ class World:
             transaction_bytes=lambda: LIMITS.entry_frames_bytes_max,
             deltas=lambda: False,
             applied=around,
+            ledger=SpaceLedger(lambda _: None),
         )
 
     def has_room(self) -> bool:

@@ -1,0 +1,171 @@
+"""The leader's account of every member's disk: reported space, minus writes that are under way.
+
+A report covers the log up to the member's applied index. The ledger adds what was proposed after
+that index, and what running transactions have reserved. See DESIGN.md, "Admission by free space".
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple, Protocol
+
+from dqlite_py.replica.contract import Member
+from dqlite_py.replica.space import Floors, SpaceReport
+
+# A member that lags by more entries is charged for the newest ones only.
+_CHARGES_MAX: Final = 8192
+
+
+class Cost(NamedTuple):
+    """The disk space that writes need until they are checkpointed."""
+
+    server_bytes: int
+    witness_bytes: int  # the log alone
+
+
+NO_COST: Final = Cost(0, 0)
+
+
+class Shortage(NamedTuple):
+    """Why a write does not fit on a member."""
+
+    member: str
+    available_bytes: int  # after the other writes that are under way
+    needed_bytes: int
+    floor_bytes: int
+
+
+class Reservation(Protocol):
+    """A running transaction."""
+
+    cost: Cost  # so far; written by its writer thread
+
+
+class _Totals(NamedTuple):
+    """The cost of all that this member has proposed since it started."""
+
+    server_bytes: int
+    witness_bytes: int
+    keys_bytes: int  # of etcd's database alone
+
+
+class _Account(NamedTuple):
+    """One member's disk. Its space is a ``base`` minus the matching total."""
+
+    member: Member
+    floors: Floors
+    base_bytes: int
+    keys_base_bytes: int
+
+
+class SpaceLedger:
+    """Decides whether writes fit. Event loop only, except for ``shortage``."""
+
+    def __init__(self, alarms_changed: Callable[[frozenset[int]], None]) -> None:
+        """``alarms_changed`` is given the members that have no space for keys."""
+        self._alarms_changed = alarms_changed
+        self.full_members: frozenset[int] = frozenset()
+        self._totals = _Totals(0, 0, 0)
+        self._charges: deque[tuple[int, _Totals]] = deque(maxlen=_CHARGES_MAX)  # totals before
+        self._accounts: tuple[_Account, ...] = ()
+        self._keys_limit_bytes = math.inf  # the total of keys at which the first member is full
+        self.reservations: dict[int, Reservation] = {}  # by the creation index of the database
+
+    def charge(self, index: int, server_bytes: int, witness_bytes: int, *, keys: bool) -> None:
+        """Count a write that ends with the entry at ``index``, until reports cover it."""
+        before = self._totals
+        self._charges.append((index, before))
+        self._totals = _Totals(
+            before.server_bytes + server_bytes,
+            before.witness_bytes + witness_bytes,
+            before.keys_bytes + keys * server_bytes,
+        )
+
+    def forget_charges(self) -> None:
+        """This member no longer leads, so other entries may take the indexes of its own."""
+        self._charges.clear()
+
+    def settle(self, reports: Iterable[tuple[Member, SpaceReport]]) -> None:
+        """Replace the accounts. A member without a report limits no write."""
+        accounts, charges = [], self._charges
+        for member, report in sorted(reports, key=lambda pair: pair[1].applied_index):
+            while charges and charges[0][0] <= report.applied_index:
+                charges.popleft()
+            covered = charges[0][1] if charges else self._totals
+            if not accounts:  # the slowest member may report again, and must find these
+                charges = charges.copy()
+            total_bytes = covered.witness_bytes if member.is_witness else covered.server_bytes
+            accounts.append(
+                _Account(
+                    member,
+                    report.floors,
+                    report.available_bytes + total_bytes,
+                    report.available_bytes + covered.keys_bytes,
+                )
+            )
+        self._accounts = tuple(accounts)
+        self._keys_limit_bytes = min(
+            (each.keys_base_bytes - each.floors.keys_bytes for each in accounts), default=math.inf
+        )
+
+    @property
+    def needs_reports(self) -> bool:
+        """Whether writes that no report covers are a notable part of the space above the floors."""
+        if not self._charges:
+            return False
+        total_bytes = self._totals.server_bytes
+        uncovered_bytes = total_bytes - self._charges[0][1].server_bytes
+        return any(
+            16 * uncovered_bytes > each.base_bytes - total_bytes - each.floors.sql_bytes
+            for each in self._accounts
+            if not each.member.is_witness
+        )
+
+    # --- keys -----------------------------------------------------------------------------------
+    # SQL writes under way do not count here: they leave the space of the keys free, and part of
+    # their cost is in the reports already.
+    def expect_keys(self, cost_bytes: int) -> None:
+        """Raise the alarm of each member on which a batch of this cost would not fit."""
+        if self._totals.keys_bytes + cost_bytes > self._keys_limit_bytes:
+            full = {each.member.id for each in self._accounts if self._keys_room(each) < cost_bytes}
+            self.set_alarms(self.full_members | full)
+
+    def review_alarms(self) -> None:
+        """Raise and clear alarms by the accounts. Clearing takes a margin, against flapping."""
+        full = set()
+        for account in self._accounts:
+            is_raised = account.member.id in self.full_members
+            if self._keys_room(account) < is_raised * (account.floors.keys_bytes // 8):
+                full.add(account.member.id)
+        self.set_alarms(frozenset(full))
+
+    def set_alarms(self, member_ids: frozenset[int]) -> None:
+        """Declare which members have no space for keys."""
+        if member_ids != self.full_members:
+            self.full_members = member_ids
+            self._alarms_changed(member_ids)
+
+    def _keys_room(self, account: _Account) -> int:
+        return account.keys_base_bytes - self._totals.keys_bytes - account.floors.keys_bytes
+
+    # --- SQL ------------------------------------------------------------------------------------
+    def shortage(
+        self, cost: Cost, floor_of: Callable[[Floors], int | None], own: Reservation | None = None
+    ) -> Shortage | None:
+        """(any thread) Return why a write does not fit above a floor of every member, if so.
+
+        ``floor_of`` returns None for a member that need not be checked. A transaction sets its
+        ``cost`` before it calls this, so that of two concurrent ones at least one sees the other.
+        """
+        # Reservations are read first, because each is charged before it is released.
+        others = [each.cost for each in tuple(self.reservations.values()) if each is not own]
+        accounts, totals = self._accounts, self._totals
+        for member, floors, base_bytes, _ in accounts:
+            floor_bytes, kind = floor_of(floors), int(member.is_witness)
+            available_bytes = base_bytes - totals[kind] - sum(other[kind] for other in others)
+            if floor_bytes is not None and available_bytes - cost[kind] < floor_bytes:
+                name = member.name or f"{member.id:x}"
+                return Shortage(name, available_bytes, cost[kind], floor_bytes)
+        return None

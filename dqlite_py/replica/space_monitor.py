@@ -1,0 +1,159 @@
+"""Measures the local disk, and exchanges free-space reports between the leader and the members.
+
+The leader polls. Its request carries all reports and alarms that it has, so every member shows the
+same alarms, and a new leader starts with recent figures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import msgpack
+
+from dqlite_py.errors import OutcomeUnknown, RequestRefused
+from dqlite_py.peers.contract import SPACE_VERSION
+from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.raft import RawNode, Role
+from dqlite_py.replica.catalog import CatalogHistory
+from dqlite_py.replica.owned_tasks import OwnedTasks
+from dqlite_py.replica.space import REPORT_CALL, SpaceReport
+from dqlite_py.replica.space_ledger import SpaceLedger
+from dqlite_py.seams import Clock
+
+POLL_S: Final = 1.0
+REPORT_AGE_MAX_S: Final = 5.0  # after which a member counts as absent, and limits no write
+
+
+class SpaceMonitor:
+    """Keeps a ``SpaceLedger`` supplied with reports. Event loop only."""
+
+    def __init__(
+        self,
+        raw: RawNode,
+        history: CatalogHistory,
+        transport: PeerTransport,
+        ledger: SpaceLedger,
+        measure: Callable[[], SpaceReport],
+        clock: Clock,
+        tasks: OwnedTasks,
+        warn: Callable[[str, dict[str, Any]], None],
+        report: Callable[[str, dict[str, Any]], None],
+    ) -> None:
+        """``measure`` returns the report of this member."""
+        self._raw = raw
+        self._history = history
+        self._transport = transport
+        self._ledger = ledger
+        self._measure = measure
+        self._clock = clock
+        self._tasks = tasks
+        self._warn, self._report = warn, report
+        self._reports: dict[int, tuple[float, SpaceReport]] = {}  # each with its time
+        self._polling: set[int] = set()
+        self._leads = False
+        self._measured_s = self._alarms_heard_s = -math.inf
+        self._is_low = False  # as last logged
+
+    def reports(self) -> dict[int, SpaceReport]:
+        """Return the recent report of each member that has one."""
+        oldest_s = self._clock.now_s() - REPORT_AGE_MAX_S
+        return {key: report for key, (at_s, report) in self._reports.items() if at_s >= oldest_s}
+
+    def check(self) -> None:
+        """Measure and poll when it is due; to be called every tick."""
+        leads, now_s = self._raw.role is Role.LEADER, self._clock.now_s()
+        has_changed, self._leads = leads != self._leads, leads
+        if has_changed:
+            self._ledger.forget_charges()
+        # A follower measures when it is polled, which saves it a second measurement.
+        is_due = now_s - self._measured_s >= (POLL_S if leads else 2 * POLL_S)
+        if not (is_due or has_changed or self._ledger.needs_reports):
+            return
+        self._measure_here()
+        if leads:
+            self._poll(self._peers() - self._polling)
+        elif now_s - self._alarms_heard_s > REPORT_AGE_MAX_S:
+            self._ledger.set_alarms(frozenset())
+
+    def announce(self) -> None:
+        """Send changed alarms to the members at once, if this member leads."""
+        if self._raw.role is Role.LEADER:
+            self._poll(self._peers())
+
+    async def refresh(self) -> None:
+        """Return when every reachable member has reported again."""
+        self._measure_here()
+        await asyncio.gather(*map(self._call, sorted(self._peers())))
+
+    async def serve(self, payload: bytes) -> bytes:
+        """Store the leader's reports and alarms, and return the report of this member."""
+        term, full_members, rows, *_ = msgpack.unpackb(payload)
+        if term >= self._raw.term and self._raw.role is not Role.LEADER:
+            now_s = self._alarms_heard_s = self._clock.now_s()
+            self._reports = {
+                member_id: (now_s - age_s, SpaceReport.unpack(fields))
+                for member_id, age_s, fields in rows
+            }
+            self._ledger.set_alarms(frozenset(full_members))
+        return self._measure_here().encode()
+
+    def _peers(self) -> set[int]:
+        """Return the connected members whose version reports free space."""
+        introductions = self._transport.introductions()
+        return {
+            member_id
+            for member_id in self._transport.connected()
+            if member_id in introductions and introductions[member_id].version >= SPACE_VERSION
+        }
+
+    def _poll(self, member_ids: set[int]) -> None:
+        for member_id in sorted(member_ids):
+            self._polling.add(member_id)
+            self._tasks.spawn(self._call(member_id))
+
+    async def _call(self, member_id: int) -> None:
+        now_s = self._clock.now_s()
+        rows = [(key, now_s - at_s, report) for key, (at_s, report) in self._reports.items()]
+        payload = msgpack.packb([self._raw.term, sorted(self._ledger.full_members), rows])
+        try:
+            with suppress(RequestRefused, OutcomeUnknown):  # its last report then expires
+                data = await self._transport.call(member_id, REPORT_CALL, payload, REPORT_AGE_MAX_S)
+                self._store(member_id, SpaceReport.unpack(msgpack.unpackb(data)))
+        finally:
+            self._polling.discard(member_id)
+
+    def _measure_here(self) -> SpaceReport:
+        report = self._measure()
+        self._measured_s = self._clock.now_s()
+        self._store(self._raw.id, report)
+        self._log_level(report)
+        return report
+
+    def _store(self, member_id: int, report: SpaceReport) -> None:
+        """Record a report, and bring the ledger up to date. Learners limit no write."""
+        self._reports[member_id] = self._clock.now_s(), report
+        recent = self.reports()
+        self._reports = {key: self._reports[key] for key in recent}
+        voters = [each for each in self._history.latest.catalog.members if not each.is_learner]
+        self._ledger.settle((each, recent[each.id]) for each in voters if each.id in recent)
+        if self._raw.role is Role.LEADER:
+            self._alarms_heard_s = self._clock.now_s()
+            self._ledger.review_alarms()
+
+    def _log_level(self, report: SpaceReport) -> None:
+        """Log once when this disk falls below the SQL floor, and once when it has recovered."""
+        floor_bytes = report.floors.sql_bytes
+        is_low = report.available_bytes < floor_bytes + self._is_low * (floor_bytes // 4)
+        if is_low == self._is_low:
+            return
+        self._is_low = is_low
+        fields = {"available_bytes": max(0, report.available_bytes), "floor_bytes": floor_bytes}
+        if is_low:
+            remedy = "delete data, or free space on this disk; see docs/disk-space.md"
+            self._warn("the disk is nearly full", fields | {"remedy": remedy})
+        else:
+            self._report("the disk has free space again", fields)

@@ -1,0 +1,131 @@
+"""Ends an SQL transaction as soon as it outgrows its quota or a member's free space."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Final
+
+from dqlite_py.replica.contract import WriteIntent
+from dqlite_py.replica.hosted import HostedDatabase
+from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.space import Floors
+from dqlite_py.replica.space_ledger import NO_COST, Cost, Shortage, SpaceLedger
+from dqlite_py.sqlite.statements import FULL, StatementError
+
+# Deletions may enlarge a database by this much while its disk is full: they write idempotency
+# records and the change feed.
+_DELETION_GROWTH_BYTES: Final = 256 << 10
+_SMALLER_STEPS: Final = "Delete fewer rows at once, or vacuum with PRAGMA incremental_vacuum(200)"
+_SQL_FLOOR: Final[Callable[[Floors], int]] = attrgetter("sql_bytes")
+_IN_PLACE_FLOOR: Final[Callable[[Floors], int]] = attrgetter("in_place_bytes")
+
+
+class WriteBudget:
+    """The ``sqlite.batch.Budget`` of one database on the leader.
+
+    ``begin`` and ``spend`` run on the database's writer thread, the rest on the event loop.
+    """
+
+    def __init__(
+        self, hosted: HostedDatabase, intent: WriteIntent, ledger: SpaceLedger, large_bytes: int
+    ) -> None:
+        """A transaction of more than ``large_bytes`` of pages goes through the overflow file."""
+        self._hosted = hosted
+        self._intent = intent
+        self._ledger = ledger
+        self._large_bytes = large_bytes
+        self.cost = NO_COST
+        self._start_bytes = 0  # the size of the database when the transaction began
+        self._growth_left_bytes = _DELETION_GROWTH_BYTES
+        self._growth_taken_bytes = 0  # of that, by the running transaction
+
+    def reserve(self) -> None:
+        """Let the cost of the next transaction count for the other databases."""
+        self._ledger.reservations[self._hosted.record.creation_index] = self
+
+    def release(self) -> None:
+        """The transaction has ended, or it has been charged."""
+        self._ledger.reservations.pop(self._hosted.record.creation_index, None)
+        self.cost = NO_COST
+
+    def charge(self, index: int) -> None:
+        """The transaction has been proposed, and its last entry is at ``index``."""
+        self._ledger.charge(index, *self.cost, keys=False)
+        self._growth_left_bytes -= self._growth_taken_bytes
+        self._growth_taken_bytes = 0
+        self.release()
+
+    def begin(self) -> None:
+        """See ``Budget.begin``."""
+        self.cost, self._growth_taken_bytes = NO_COST, 0
+        self._start_bytes = self._hosted.db.size_bytes
+        self._intent.reset()
+
+    def spend(self, written_bytes: int, size_bytes: int) -> StatementError | None:
+        """See ``Budget.spend``. The machine checks the quota exactly when a request ends."""
+        quota_bytes, intent = self._hosted.record.quota_bytes, self._intent
+        if not intent.is_limited:
+            return None
+        if quota_bytes and size_bytes > max(quota_bytes, self._start_bytes) + intent.hidden_bytes:
+            return _full(f"the database may have {quota_bytes} bytes")
+        return self.spend_space(written_bytes, size_bytes, deletes=intent.only_deletes)
+
+    def spend_space(
+        self, written_bytes: int, size_bytes: int, *, deletes: bool = False
+    ) -> StatementError | None:
+        """(writer) Like ``spend``, without the quota."""
+        # A savepoint that is rolled back gives no space of the overflow file back.
+        written_bytes = max(written_bytes, self.cost.witness_bytes)
+        growth_bytes = max(0, size_bytes - self._start_bytes)
+        self.cost = cost = cost_of(written_bytes, growth_bytes, self._large_bytes)
+        self._growth_taken_bytes = 0
+        floor_of = _SQL_FLOOR if growth_bytes else _IN_PLACE_FLOOR
+        shortage = self._ledger.shortage(cost, floor_of, self)
+        if shortage is None:
+            if growth_bytes:
+                self._growth_left_bytes = _DELETION_GROWTH_BYTES
+            return None
+        if not deletes or growth_bytes > self._growth_left_bytes:
+            return refusal_for(shortage)
+
+        def deletion_floor(floors: Floors) -> int | None:
+            is_small = written_bytes <= floors.reserve_bytes // 8
+            return None if is_small else floors.reserve_bytes
+
+        self._growth_taken_bytes = growth_bytes
+        shortage = self._ledger.shortage(cost, deletion_floor, self)
+        return None if shortage is None else refusal_for(shortage, _SMALLER_STEPS)
+
+
+def budget_for(
+    hosted: HostedDatabase, ledger: SpaceLedger, limits: ReplicaLimits
+) -> WriteBudget | None:
+    """Return the budget of a database; None if its machine describes no transactions."""
+    intent, large_bytes = hosted.machine.intent, limits.undivided_frames_bytes_max
+    return None if intent is None else WriteBudget(hosted, intent, ledger, large_bytes)
+
+
+def cost_of(written_bytes: int, growth_bytes: int, large_bytes: int) -> Cost:
+    """Return the disk space that a transaction needs until it is checkpointed.
+
+    Every page is in the log. In a small transaction it also extends the file or is saved in the
+    undo file. In a large one it is in the overflow file, and may extend the file too.
+    """
+    extra_bytes = min(growth_bytes, written_bytes) if written_bytes > large_bytes else 0
+    return Cost(2 * written_bytes + extra_bytes, written_bytes)
+
+
+def refusal_for(
+    shortage: Shortage, remedy: str = "Delete data and run VACUUM, or free space on that member"
+) -> StatementError:
+    """Return SQLITE_FULL for a write that does not fit."""
+    available, needed, floor = (f"{max(0, size) / (1 << 20):.1f} MiB" for size in shortage[1:])
+    return _full(
+        f"database or disk is full: {shortage.member} lacks disk space ({available} available, "
+        f"{needed} needed, {floor} must stay free). {remedy}"
+    )
+
+
+def _full(message: str) -> StatementError:
+    return StatementError(code=FULL, message=message, statement=0, offset=-1)

@@ -1,0 +1,88 @@
+"""Classifies the statements of a transaction, so that a full disk still admits deletions."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from dqlite_py.replica.contract import Session
+from dqlite_py.sql import keys
+from dqlite_py.sqlite import change_log
+from dqlite_py.sqlite.columns import BLANK
+from dqlite_py.sqlite.guard import schema_token
+from dqlite_py.sqlite.statements import Statements
+
+# An upper bound for what one transaction adds to the idempotency records.
+_RECORDS_BYTES: Final = 4 << 20
+_FLAGS: Final = re.IGNORECASE | re.DOTALL
+_DELETES: Final = re.compile(rf"{BLANK}delete\b", _FLAGS)
+_ADDS_NOTHING: Final = re.compile(
+    rf"{BLANK}(?:drop|vacuum|savepoint|release|rollback"
+    rf"|pragma{BLANK}(?:main\.)?incremental_vacuum)\b",
+    _FLAGS,
+)
+_HAS_DELETE_TRIGGER: Final = """SELECT EXISTS(SELECT 1 FROM sqlite_schema
+    WHERE type = 'trigger' AND sql LIKE '%delete%')"""
+
+
+class SqlIntent:
+    """The ``replica.contract.WriteIntent`` of one database. Writer thread only."""
+
+    def __init__(self, *, has_quota: bool) -> None:
+        self.has_quota = has_quota
+        self.is_limited = True
+        self._has_added = False  # an earlier statement of the transaction may have added data
+        self._may_add = False  # the latest statement may
+        self._statements: Statements | None = None
+        self._stored_bytes = 0  # of idempotency records when the transaction began
+        # Facts about the schema, valid while its token is the same.
+        self._schema: int | None = None
+        self._has_delete_trigger = self._logs_changes = False
+
+    def reset(self) -> None:
+        """Forget the previous transaction."""
+        self.is_limited = True
+        self._has_added = self._may_add = False
+        self._statements = None
+
+    @property
+    def only_deletes(self) -> bool:
+        """Whether no statement so far can have inserted or updated rows."""
+        return not (self._has_added or self._may_add)
+
+    @property
+    def hidden_bytes(self) -> int:
+        """An upper bound for the growth that does not count against the quota."""
+        records_bytes = self._stored_bytes + _RECORDS_BYTES
+        if self._statements is None or not self._logs_changes:
+            return records_bytes
+        return records_bytes + self._statements.log_bytes + change_log.STATEMENT_BYTES_MAX
+
+    def starts(self, session: Session, statements: Statements, sql: str) -> None:
+        """Classify a statement that is about to run; an empty ``sql`` stands for any other write.
+
+        A trigger can make a DELETE write anything, so it then counts as an ordinary write.
+        """
+        self._has_added |= self._may_add
+        if self.has_quota and self._statements is None:
+            self._stored_bytes = keys.stored_bytes(session)
+        self._statements = statements
+        deletes = not self._has_added and _DELETES.match(sql) is not None
+        if deletes or self.has_quota:
+            self._read_schema(session)
+        if deletes:
+            self._may_add = self._has_delete_trigger
+        elif not self._has_added:
+            self._may_add = _ADDS_NOTHING.match(sql) is None
+
+    def ended(self, *, writes: bool) -> None:
+        """The statement has succeeded; without ``writes`` it was a query."""
+        self._may_add &= writes
+
+    def _read_schema(self, session: Session) -> None:
+        token = schema_token(session)
+        if token != self._schema:
+            ((has_trigger,),) = session.execute(_HAS_DELETE_TRIGGER)
+            ((kept_bytes,),) = session.execute(change_log.ASKS)
+            self._has_delete_trigger, self._logs_changes = bool(has_trigger), bool(kept_bytes)
+            self._schema = token
