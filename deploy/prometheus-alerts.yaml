@@ -58,6 +58,23 @@ groups:
         annotations:
           summary: "The keys on {{ $labels.instance }} take {{ $value | humanizePercentage }} of the quota"
           description: Nothing can be put when it is full. Make room, or raise `--quota-backend-bytes`.
+      - alert: DiskNearlyFull
+        expr: >-
+          (dqlite_disk_available_bytes < 2 * dqlite_disk_sql_floor_bytes
+          or dqlite_disk_available_bytes < 0.1 * dqlite_disk_size_bytes)
+          unless dqlite_disk_available_bytes < 1.125 * dqlite_disk_sql_floor_bytes
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left"
+          description: Free space on that disk or delete data before the cluster refuses writes.
+      - alert: DiskFull
+        expr: dqlite_disk_available_bytes < 1.125 * dqlite_disk_sql_floor_bytes
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full, so SQL databases cannot grow"
+          description: Puts will be refused next. Free space on that disk or delete data; writes then resume by themselves.
       - alert: DamagedPage
         expr: increase(dqlite_damaged_pages_total[1h]) > 0
         labels: {severity: warning}

@@ -213,7 +213,7 @@ def _leases(parts: Measured) -> Sources:
 
 
 def _disk(parts: Measured) -> Sources:
-    figures, calls = parts.replica.figures, parts.calls
+    figures, calls, space = parts.replica.figures, parts.calls, parts.replica.disk_space
     return {
         "etcd_disk_wal_fsync_duration_seconds": lambda: parts.counts.wal_fsync_s,
         "etcd_disk_wal_write_bytes_total": lambda: figures.log_bytes_written,
@@ -223,6 +223,11 @@ def _disk(parts: Measured) -> Sources:
         "etcd_disk_backend_snapshot_duration_seconds": lambda: calls.long_s[SNAPSHOT],
         "etcd_snap_db_fsync_duration_seconds": lambda: figures.counters.snapshot_fsync_s,
         "etcd_snap_db_save_total_duration_seconds": lambda: figures.counters.snapshot_save_s,
+        "dqlite_disk_free_bytes": lambda: space().free_bytes,
+        "dqlite_disk_size_bytes": lambda: space().capacity_bytes,
+        "dqlite_disk_available_bytes": lambda: max(0, space().available_bytes),
+        "dqlite_disk_sql_floor_bytes": lambda: space().floors.sql_bytes,
+        "dqlite_disk_keys_floor_bytes": lambda: space().floors.keys_bytes,
         "dqlite_pages_checked_total": lambda: figures.counters.pages_checked,
         "dqlite_pages_checked_timestamp_seconds": lambda: figures.counters.checked_wall_s,
         "dqlite_damaged_pages_total": lambda: figures.counters.damaged_pages,

@@ -256,12 +256,27 @@ def _describe(
             last_log_index=replica.status().last_index,
             backup_destinations=backup_health.assess(backups, replica),
             backup_clock_error=backups.clock_error,
+            disks=_disks(replica),
         )
         if call.is_restricted:
             backup_health.redact(described)
         return described
 
     return route("/dqlite.v1.Admin/Describe", describe, Access.USER_HERE, learner_serves=always)
+
+
+def _disks(replica: Replica) -> list[admin_pb2.DiskSpace]:
+    return [
+        admin_pb2.DiskSpace(
+            member_id=member_id,
+            free_bytes=report.free_bytes,
+            capacity_bytes=report.capacity_bytes,
+            available_bytes=report.available_bytes,
+            sql_floor_bytes=report.floors.sql_bytes,
+            keys_floor_bytes=report.floors.keys_bytes,
+        )
+        for member_id, report in replica.disks().items()
+    ]
 
 
 def _others(replica: Replica) -> list[admin_pb2.SeenMember]:

@@ -225,6 +225,17 @@ _OWN: dict[str, Series] = {
     "dqlite_database_files_replaced_total": Series(
         COUNTER, "Damaged database files in whose place another server's was put."
     ),
+    "dqlite_disk_free_bytes": Series(GAUGE, "Free space on the disk of the data directory."),
+    "dqlite_disk_size_bytes": Series(GAUGE, "Total size of the disk of the data directory."),
+    "dqlite_disk_available_bytes": Series(
+        GAUGE, "Free space minus what the log and the next checkpoint still need."
+    ),
+    "dqlite_disk_sql_floor_bytes": Series(
+        GAUGE, "Available space below which SQL databases cannot grow."
+    ),
+    "dqlite_disk_keys_floor_bytes": Series(
+        GAUGE, "Available space below which puts are refused with NOSPACE."
+    ),
     "dqlite_snapshot_last_success_timestamp_seconds": Series(
         GAUGE,
         "When the newest scheduled snapshot was saved, in seconds since 1970; 0: never. "

@@ -118,6 +118,7 @@ class DescribeResponse(_message.Message):
     LAST_LOG_INDEX_FIELD_NUMBER: _builtins.int
     BACKUP_DESTINATIONS_FIELD_NUMBER: _builtins.int
     BACKUP_CLOCK_ERROR_FIELD_NUMBER: _builtins.int
+    DISKS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """Of this product; etcd's Status has the version of etcd that it presents."""
     sqlite: _builtins.str
@@ -140,6 +141,10 @@ class DescribeResponse(_message.Message):
     def backup_destinations(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupDestination]:
         """Empty if the member neither saves scheduled snapshots nor archives changes."""
 
+    @_builtins.property
+    def disks(self) -> _containers.RepeatedCompositeFieldContainer[Global___DiskSpace]:
+        """The disk of this member, and those of the others that have reported within the last seconds."""
+
     def __init__(
         self,
         *,
@@ -151,16 +156,56 @@ class DescribeResponse(_message.Message):
         last_log_index: _builtins.int | None = ...,
         backup_destinations: _abc.Iterable[Global___BackupDestination] | None = ...,
         backup_clock_error: _builtins.str = ...,
+        disks: _abc.Iterable[Global___DiskSpace] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_log_index", b"_last_log_index", "last_log_index", b"last_log_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_log_index", b"_last_log_index", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "files", b"files", "last_log_index", b"last_log_index", "others", b"others", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_log_index", b"_last_log_index", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "others", b"others", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_log_index: _TypeAlias = _typing.Literal["last_log_index"]  # noqa: Y015
     _WhichOneofArgType__last_log_index: _TypeAlias = _typing.Literal["_last_log_index", b"_last_log_index"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_log_index) -> _WhichOneofReturnType__last_log_index | None: ...
 
 Global___DescribeResponse: _TypeAlias = DescribeResponse  # noqa: Y015
+
+@_typing.final
+class DiskSpace(_message.Message):
+    """The file system that holds a member's data directory."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    FREE_BYTES_FIELD_NUMBER: _builtins.int
+    CAPACITY_BYTES_FIELD_NUMBER: _builtins.int
+    AVAILABLE_BYTES_FIELD_NUMBER: _builtins.int
+    SQL_FLOOR_BYTES_FIELD_NUMBER: _builtins.int
+    KEYS_FLOOR_BYTES_FIELD_NUMBER: _builtins.int
+    member_id: _builtins.int
+    free_bytes: _builtins.int
+    capacity_bytes: _builtins.int
+    available_bytes: _builtins.int
+    """The free space, minus what the log and the next checkpoint still need. May be negative."""
+    sql_floor_bytes: _builtins.int
+    """Writes that enlarge an SQL database must leave this much available."""
+    keys_floor_bytes: _builtins.int
+    """Writes that add keys or leases must leave this much available."""
+    def __init__(
+        self,
+        *,
+        member_id: _builtins.int = ...,
+        free_bytes: _builtins.int = ...,
+        capacity_bytes: _builtins.int = ...,
+        available_bytes: _builtins.int = ...,
+        sql_floor_bytes: _builtins.int = ...,
+        keys_floor_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_bytes", b"available_bytes", "capacity_bytes", b"capacity_bytes", "free_bytes", b"free_bytes", "keys_floor_bytes", b"keys_floor_bytes", "member_id", b"member_id", "sql_floor_bytes", b"sql_floor_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiskSpace: _TypeAlias = DiskSpace  # noqa: Y015
 
 @_typing.final
 class BackupDestination(_message.Message):

@@ -335,6 +335,11 @@ class Replica:
         """Return the state of this member's disk. Raises DiskFailed."""
         return self._parts.measure_space()
 
+    def disks(self) -> dict[int, SpaceReport]:
+        """Return the disk of this member, and of each other one that has reported lately."""
+        reports = self._parts.space.reports() | {self.member_id: self.disk_space()}
+        return {each.id: reports[each.id] for each in self.members() if each.id in reports}
+
     async def require_space(self, size_bytes: int) -> None:
         """On the leader: raise StatementError unless a database of this size fits everywhere."""
         await self._parts.space.refresh()

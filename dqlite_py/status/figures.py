@@ -10,6 +10,7 @@ from typing import Any, Final
 from dqlite_py.config import Endpoint
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.records import dataclass
+from dqlite_py.status.disks import is_low
 from dqlite_py.status.findings import (
     ALARM,
     DAY_S,
@@ -168,6 +169,7 @@ class Cluster:
             BYTES,
             1 << 20,
         )
+        yield from self._disk_space()
         yield self._alarms()
         yield self._certificates()
         yield self._snapshot()
@@ -213,6 +215,28 @@ class Cluster:
             full=min(status.dbSize / quota, 1) if quota > 0 else None,
             troubled=quota > 0 and status.dbSize > FULL * quota,
         )
+
+    def _disk_space(self) -> Iterator[Figure]:
+        """Yield the disk that will refuse writes first, if any member reports its disk."""
+        disks = self._sight.disks.values()
+        if disks:
+            disk = min(disks, key=lambda each: each.available_bytes - each.sql_floor_bytes)
+            available_bytes, name = (
+                max(0, disk.available_bytes),
+                name_of(self._sight, disk.member_id),
+            )
+            report = self._reports.get(disk.member_id)
+            hour = [None] * KEPT if report is None else self._line(report, "available_bytes")
+            yield Figure(
+                "Disk space",
+                size_of(available_bytes),
+                f"available on {name}, of {size_of(disk.capacity_bytes)}",
+                _until_now(hour, available_bytes),
+                BYTES,
+                1 << 20,
+                full=max(0, 1 - available_bytes / max(1, disk.capacity_bytes)),
+                troubled=is_low(disk),
+            )
 
     def _alarms(self) -> Figure:
         lines = (ALARM.match(line) for line in self._own.answer.status.errors)

@@ -14,6 +14,7 @@ from dqlite_py.config.endpoint import Endpoint
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.records import dataclass
 from dqlite_py.status.backups import backup_findings
+from dqlite_py.status.disks import disk_finding, is_low, known_disks, refuses_keys
 from dqlite_py.status.wording import (
     NO_CONNECTION,
     NO_SUCH_HOST,
@@ -88,6 +89,11 @@ class Sight:
             default=None,
         )
         return () if newest is None else newest.members
+
+    @property
+    def disks(self) -> dict[int, admin_pb2.DiskSpace]:
+        """The disk of each member that has reported one."""
+        return known_disks((each.member_id, each.described) for each in self.answers)
 
     def name_of(self, answer: Answer) -> str:
         """Return a server's name as it or, of a learner, another tells it; empty if none does."""
@@ -207,6 +213,7 @@ def _of_cluster(before: Sight, now: Sight, now_s: float) -> Iterator[Finding]:
     yield from _unconnected(now)
     yield from _far_apart(now)
     yield from _behind(before, now)
+    yield from _low_disks(now)
     yield from _alarms(now)
 
 
@@ -441,8 +448,20 @@ def _duration(seconds: float) -> str:
     return f"{max(round(seconds), 1)} s" if seconds < 100 else f"{minutes} min"
 
 
+def _low_disks(now: Sight) -> Iterator[Finding]:
+    learners = {member.ID for member in now.members if member.isLearner}
+    for member_id, disk in now.disks.items():
+        if is_low(disk):
+            name = name_of(now, member_id)
+            yield Finding(disk_finding(name, disk, is_learner=member_id in learners))
+
+
 def _alarms(now: Sight) -> Iterator[Finding]:
-    """Yield each alarm once, and what else servers complain of."""
+    """Yield each alarm once, and what else servers complain of.
+
+    The alarm of a full disk is left to the finding about that disk: it needs no disarming.
+    """
+    full = {member_id for member_id, disk in now.disks.items() if refuses_keys(disk)}
     said = dict.fromkeys(line for one in now.answers for line in one.status.errors)
     alarms: dict[str, list[str]] = {}
     for line in said:
@@ -451,7 +470,9 @@ def _alarms(now: Sight) -> Iterator[Finding]:
             if line != NO_LEADER:
                 yield Finding(printable(line))
             continue
-        alarms.setdefault(alarm[2], []).append(name_of(now, int(alarm[1] or 0)))
+        member_id = int(alarm[1] or 0)
+        if alarm[2] != "NOSPACE" or member_id not in full:
+            alarms.setdefault(alarm[2], []).append(name_of(now, member_id))
     revision = max(one.status.header.revision for one in now.answers)
     for kind, members in alarms.items():
         yield Finding(f"alarm {kind} of {_joined(members)}: {_way_out(kind, revision)}")

@@ -23,6 +23,7 @@ SERIES: Final[Mapping[str, str]] = {
     "leads": "etcd_server_is_leader",
     "size_bytes": "etcd_mvcc_db_total_size_in_bytes",
     "sql_bytes": "dqlite_databases_size_in_bytes",
+    "available_bytes": "dqlite_disk_available_bytes",
     "watchers": "etcd_debugging_mvcc_watcher_total",
     "leases": "dqlite_leases",
     "clients": "dqlite_client_connections",

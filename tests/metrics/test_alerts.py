@@ -46,6 +46,12 @@ PROVOKED: Final[dict[str, dict[str, str]]] = {
         "etcd_mvcc_db_total_size_in_bytes": f"90{STEADY}",
         "etcd_server_quota_backend_bytes": f"100{STEADY}",
     },
+    "DiskNearlyFull": {
+        "dqlite_disk_available_bytes": f"90{STEADY}",
+        "dqlite_disk_sql_floor_bytes": f"20{STEADY}",
+        "dqlite_disk_size_bytes": f"1000{STEADY}",
+    },
+    "DiskFull": {"dqlite_disk_available_bytes": f"1000{STEADY}"},
     "DamagedPage": {"dqlite_damaged_pages_total": f"0x30 1x{MINUTES - 31}"},
     "SnapshotFails": {"dqlite_snapshot_failures_total": f"0x30 1x{MINUTES - 31}"},
     "BackupFailing": {'dqlite_backup_failing{operation="archive"}': f"1{STEADY}"},
@@ -141,6 +147,7 @@ def test_each_alert_is_raised_by_what_it_is_for(tmp_path: Path) -> None:
     assert list(PROVOKED) == [rule["alert"] for rule in rules()]
     with Cluster(size=1) as cluster:
         usual = recorded(scrape(cluster.start().members[0]))
+    usual |= {"dqlite_disk_size_bytes{}": f"1{STEADY}"}  # however full this machine's disk is
     cases = [case("", usual)]
     for name, provoking in PROVOKED.items():
         changed = {one.partition("{")[0] for one in provoking if "instance=" not in one}

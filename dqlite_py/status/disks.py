@@ -1,0 +1,48 @@
+"""Findings about the members' free disk space."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from dqlite_py.pb.admin_pb2 import DescribeResponse, DiskSpace
+from dqlite_py.status.wording import size_of
+
+REMEDY: Final = "free space on that disk, or delete data (see docs/disk-space.md)"
+# A disk is low below this multiple of its SQL floor. The alert DiskNearlyFull uses the same.
+LOW_FACTOR: Final = 2
+# Writes stop a little above a floor, because the next one would cross it.
+_FULL_FACTOR: Final = 1.125
+
+
+def known_disks(servers: Iterable[tuple[int, DescribeResponse]]) -> dict[int, DiskSpace]:
+    """Return the disk of each member: as it describes it, else as another server has heard."""
+    disks: dict[int, DiskSpace] = {}
+    for server_id, described in servers:
+        for disk in described.disks:
+            if disk.member_id == server_id or disk.member_id not in disks:
+                disks[disk.member_id] = disk
+    return disks
+
+
+def is_low(disk: DiskSpace) -> bool:
+    """Return whether an operator should look at a disk."""
+    return disk.available_bytes < LOW_FACTOR * disk.sql_floor_bytes
+
+
+def refuses_keys(disk: DiskSpace) -> bool:
+    """Return whether a disk is full enough to explain its member's NOSPACE alarm."""
+    return disk.available_bytes < _FULL_FACTOR * disk.keys_floor_bytes
+
+
+def disk_finding(name: str, disk: DiskSpace, *, is_learner: bool) -> str:
+    """Return the finding about a disk that is low."""
+    state = f"nearly full, and SQL writes stop at {size_of(disk.sql_floor_bytes)}"
+    if is_learner:
+        state = "nearly full, and this learner will fall behind"
+    elif refuses_keys(disk):
+        state = "full, so SQL writes and puts are refused"
+    elif disk.available_bytes < _FULL_FACTOR * disk.sql_floor_bytes:
+        state = "full, so SQL databases cannot grow"
+    available = size_of(max(0, disk.available_bytes))
+    return f"the disk of {name} ({available} available) is {state}: {REMEDY}"
