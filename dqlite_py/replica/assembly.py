@@ -365,6 +365,7 @@ class Parts:
         """The exchange of free-space reports."""
         self.space = SpaceMonitor(
             *(self.raw, self.history, self.transport, self.ledger, self.measure_space),
+            *(self.checkpointer, self.settings.limits.catch_up_bytes),
             *(self.world.clock, self.tasks, self.settings.warn, self.settings.report),
         )
 

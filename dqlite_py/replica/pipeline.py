@@ -220,7 +220,9 @@ class Pipeline:
 
     def _pump(self, queued: int, turns: Turns) -> None:
         hosted = self._hosted
-        if hosted.rolling_back or self._gates or not self._room.is_set():
+        # Without its opening a new leader serves nothing, not even a drop that would make room.
+        opens = not self._opened and self._machine.remembers
+        if hosted.rolling_back or self._gates or not (self._room.is_set() or opens):
             return
         # What was executed between two steps takes no step's place.
         most = self._limits.batches_in_flight + bool(self._steps.waiting)

@@ -19,6 +19,7 @@ from dqlite_py.peers.contract import SPACE_VERSION
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.catalog import CatalogHistory
+from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.space import REPORT_CALL, SpaceReport
 from dqlite_py.replica.space_ledger import SpaceLedger
@@ -38,17 +39,20 @@ class SpaceMonitor:
         transport: PeerTransport,
         ledger: SpaceLedger,
         measure: Callable[[], SpaceReport],
+        checkpointer: Checkpointer,
+        catch_up_bytes: int,
         clock: Clock,
         tasks: OwnedTasks,
         warn: Callable[[str, dict[str, Any]], None],
         report: Callable[[str, dict[str, Any]], None],
     ) -> None:
-        """``measure`` returns the report of this member."""
+        """``measure`` returns this member's report; the log retains up to ``catch_up_bytes``."""
         self._raw = raw
         self._history = history
         self._transport = transport
         self._ledger = ledger
         self._measure = measure
+        self._checkpointer, self._catch_up_bytes = checkpointer, catch_up_bytes
         self._clock = clock
         self._tasks = tasks
         self._warn, self._report = warn, report
@@ -131,7 +135,23 @@ class SpaceMonitor:
         self._measured_s = self._clock.now_s()
         self._store(self._raw.id, report)
         self._log_level(report)
+        self._shorten_log_if_short(report)
         return report
+
+    def _shorten_log_if_short(self, report: SpaceReport) -> None:
+        """Let the checkpointer trim the log, if the retained entries could keep writes out.
+
+        An absent member would need a snapshot afterwards, so its entries go only as a last resort.
+        """
+        applied = {key: each.applied_index for key, (_, each) in self._reports.items()}
+        if self._raw.role is Role.LEADER:  # members of older versions do not report
+            connected = self._transport.connected() - applied.keys()
+            applied |= {key: at.match for key, at in self._raw.progress.items() if key in connected}
+        floor_bytes = report.floors.sql_bytes
+        all_present = all(each.id in applied for each in self._history.latest.catalog.members)
+        margin_bytes = self._catch_up_bytes if all_present else floor_bytes // 4
+        is_short = report.available_bytes < floor_bytes + margin_bytes
+        self._checkpointer.space_is_short(is_short, min(applied.values()))
 
     def _store(self, member_id: int, report: SpaceReport) -> None:
         """Record a report, and bring the ledger up to date. Learners limit no write."""

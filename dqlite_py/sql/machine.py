@@ -185,6 +185,8 @@ class SqlMachine:
 
     def _run(self, session: Session, asked: Asked) -> Outcome:
         command, work = asked.request, asked.work
+        if work.stopped:  # while it waited: interrupted, abandoned, or its permission was revoked
+            raise refusal(INTERRUPTED, "interrupted")
         work.begin_when_asked()
         statements = Statements(
             session,

@@ -82,7 +82,7 @@ def test_a_leader_without_room_for_a_stage_lets_another_lead(tmp_path: Path) -> 
         await behind.crash()
         await put_many(leader, "k", 200)
         await cluster.wait_for(lambda: leader.first_index > 100, "a shorter log")
-        leader.disk.free = 0
+        leader.disk.free = SMALLEST_FLOORS.temporary_bytes
         await behind.start()
         await cluster.wait_for(lambda: behind.snapshots_received, "a snapshot")
         assert not leader.replica.is_leader

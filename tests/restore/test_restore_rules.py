@@ -12,7 +12,7 @@ import pytest
 
 from dqlite_py.errors import DatabaseNotFound, NoLeader, TooManyRequests
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.export import RESERVED_BYTES
+from dqlite_py.replica.space import SMALLEST_FLOORS
 from dqlite_py.sql.restore import IDLE_S, UPLOADS_MAX
 from dqlite_py.sqlite.restore import PREPARED, UPLOAD, Image
 from dqlite_py.sqlite.statements import StatementError
@@ -220,7 +220,7 @@ def test_a_file_that_would_fill_a_followers_disk_is_refused(
     async def scene(cluster) -> None:
         leader, content = leader_of(cluster), of_size(tmp_path / "file.db", 100_000)
         follower = others_than(cluster, leader)[0]
-        follower.disk.free = RESERVED_BYTES + 150_000
+        follower.disk.free = SMALLEST_FLOORS.sql_bytes + 150_000
         requests = requests_for(content, size_bytes=len(content) * announced)
         response = await send(leader, requests[:1] if announced else requests)
         assert f"{follower.name} lacks disk space" in response.error.message
