@@ -138,6 +138,7 @@ NAMING: Final = ": connect with user and password"
 # What servers say that find no majority, or of whom too much is asked.
 TIMED_OUT: Final = "etcdserver: request timed out"
 NO_LEADER: Final = "etcdserver: no leader"
+PERMISSION_DENIED: Final = "etcdserver: permission denied"
 LOOKING: Final = ": `dqlite-py status --cluster` says what is wrong"
 
 
@@ -149,6 +150,11 @@ def no_database(name: str) -> OperationalError:
 def is_of_no_database(error: Error) -> bool:
     """Tell whether it is such an exception."""
     return str(error).startswith("no such database: ")
+
+
+def is_denied(error: Error) -> bool:
+    """Return whether the user lacks the right to a call, or to the rows of a statement."""
+    return str(error) == PERMISSION_DENIED or error.sqlite_errorname == "SQLITE_AUTH"
 
 
 def locked(reason: str) -> OperationalError:

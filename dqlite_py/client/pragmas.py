@@ -31,7 +31,9 @@ _ASKS = re.compile(
 @remembered
 def asks_connection(sql: str) -> bool:
     """Tell whether the answer may depend on the connection; True if in doubt."""
-    return _ASKS.search(sql) is not None
+    small = sql.lower()  # these searches are far faster than the regular expression
+    may_ask = "pragma" in small or "changes" in small or "last_insert_rowid" in small
+    return may_ask and _ASKS.search(sql) is not None
 
 
 def is_on(value: str) -> bool:
@@ -117,6 +119,16 @@ class Kept:
                 state.last_insert_rowid = result.last_insert_rowid
         if verb in CHANGES or result.total_changes:  # a virtual table is made with rows
             self._count()
+
+    def snapshot(self) -> bytes:
+        """Return the state, for ``go_back``."""
+        packed: bytes = self.state.SerializeToString()
+        return packed
+
+    def go_back(self, snapshot: bytes) -> None:
+        """Forget what statements that were undone have done to the counters."""
+        self.state.ParseFromString(snapshot)
+        self._count()
 
     def _count(self) -> None:
         state = self.state

@@ -141,6 +141,7 @@ class Row(tuple[Any, ...]):
     """For ``connection.row_factory``: a tuple that ``row["name"]`` and ``dict(row)`` work on."""
 
     _description: tuple[tuple[Any, ...], ...]
+    _places: dict[str, int] | None = None  # of the columns by name, after the first lookup
 
     def __new__(cls, cursor: Any, values: tuple[Any, ...]) -> Self:
         """Return a row of what ``cursor`` describes."""
@@ -155,7 +156,12 @@ class Row(tuple[Any, ...]):
     def __getitem__(self, key: Any) -> Any:
         if not isinstance(key, str):
             return super().__getitem__(key)
-        for name, value in zip(self.keys(), self, strict=True):
-            if name.lower() == key.lower():  # names in SQL have no case
-                return value
-        raise IndexError(f"no column {key!r}")
+        if self._places is None:  # names in SQL have no case; the first of equal ones counts
+            self._places = {
+                column[0].lower(): place
+                for place, column in reversed(list(enumerate(self._description)))
+            }
+        try:
+            return super().__getitem__(self._places[key.lower()])
+        except KeyError:
+            raise IndexError(f"no column {key!r}") from None

@@ -8,13 +8,10 @@ write from an old snapshot.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from itertools import groupby
 from typing import TYPE_CHECKING, Any, TypeVar
-from uuid import uuid4
 
 from dqlite_py.client import databases, statements
 from dqlite_py.client.exceptions import (
@@ -30,6 +27,7 @@ from dqlite_py.client.exceptions import (
     TransactionLost,
     changed_meanwhile,
     from_statement,
+    is_denied,
     is_of_no_database,
     locked,
 )
@@ -37,8 +35,9 @@ from dqlite_py.client.pragmas import ERROR, TOO_LARGE, Kept, asks_connection, ch
 from dqlite_py.client.repeated import Repeated
 from dqlite_py.client.restore import upload
 from dqlite_py.client.rows import CHANGES, Rows, of_result
+from dqlite_py.client.scripts import Script
 from dqlite_py.client.servers import Effect, Servers
-from dqlite_py.client.settings import Consistency, Settings
+from dqlite_py.client.settings import BY_LEVEL, Consistency, Settings
 from dqlite_py.client.transaction import Reads, Request, Transaction
 from dqlite_py.client.values import SEQUENCES, from_rows, put_parameters
 from dqlite_py.client.wire import (
@@ -51,6 +50,7 @@ from dqlite_py.client.wire import (
     Stream,
     Wire,
 )
+from dqlite_py.client.write_keys import TOO_OLD, WriteKeys, fence_failed, is_stale
 from dqlite_py.pb import sql_pb2
 
 if TYPE_CHECKING:
@@ -64,32 +64,11 @@ Dial = Callable[[str], "grpc.Channel"]
 REQUEST_MAX_BYTES = 1 << 20
 FRAMING_BYTES = 8  # around a run's parameters, which may take less themselves
 REPEATS_MAX = 5  # of a transaction that is lost each time
-# Servers forget keys after 100,000 entries of their log, and refuse one that is as old.
-VERSION_OLD_S = 20.0
 SAVEPOINTS = {"SAVEPOINT", "RELEASE", "ROLLBACK TO"}
 READS_BELONG = {"IMMEDIATE", "SERIALIZABLE"}  # isolation levels whose transactions cover reads
 STREAMED_MAX = 256  # queries of which it is remembered
 REPEATED_MAX = 256
-KEY_TOO_OLD = "the idempotency key is too old"
 NOTHING = sql_pb2.Statement(sql="SELECT 1")
-
-
-class ByLevel(int):
-    """sqlite3's LEGACY_TRANSACTION_CONTROL, but false, and equal to False.
-
-    Libraries compare ``autocommit`` with it; programs ask ``if not connection.autocommit``.
-    """
-
-    def __eq__(self, other: object) -> bool:
-        return other in (-1, 0)
-
-    __hash__ = int.__hash__
-
-    def __bool__(self) -> bool:
-        return False
-
-
-BY_LEVEL = ByLevel(-1)
 
 
 class Session:
@@ -116,17 +95,19 @@ class Session:
         self._savepoints: list[str] | None = None  # that are open, if one has begun it
         self._reads = Reads()  # which the transaction to come rests on
         self._rests_on = Reads()  # and the open one
-        self._key = ""  # of the newest request or transaction that writes
-        self._abandoned_key = ""  # of an interrupted write that may still be in flight
+        self._keys = WriteKeys()
         self._streamed: set[int] = set()  # hashes of queries with answers too long for one message
         self._repeated: dict[str, Repeated] = {}  # queries with short answers
-        self._newest_version = 0  # that this client knows of, and when it was told
-        self._newest_s = float("-inf")
 
     @property
     def in_transaction(self) -> bool:
         """Tell whether a transaction is open on the server, or waits to be rolled back."""
         return self._transaction is not None
+
+    @property
+    def accepts_statements(self) -> bool:
+        """Whether a transaction is open on the server, and has not been lost."""
+        return self._transaction is not None and self._transaction.open
 
     @property
     def control(self) -> int:
@@ -152,13 +133,12 @@ class Session:
     async def connect(self) -> None:
         """See that the database answers; make it if there is none and the settings ask for it."""
         try:
-            (await self._query(NOTHING, self.consistency)).close()
+            await self._contact(self.consistency)
         except OperationalError as error:
             if not (self.settings.create and is_of_no_database(error)):
                 raise
             await databases.create(self.servers, self.settings.database, if_absent=True)
-            (await self._query(NOTHING, self.consistency)).close()
-        self._reads = Reads()
+            await self._contact(self.consistency)
 
     async def execute(self, sql: str, values: Values, consistency: str | None = None) -> Rows:
         """Run one statement once."""
@@ -244,41 +224,55 @@ class Session:
         """
         self._check_usable()
         await self.commit()
-        parts = [part for part in statements.split(script) if statements.verb(part)]
-        await self._guarded(self._run_script(parts))
-
-    async def _run_script(self, parts: Sequence[str]) -> None:
         before, self.autocommit = self.autocommit, True
-        try:
-            if any(statements.verb(part) in {*CONTROL, *SAVEPOINTS} for part in parts):
-                for part in parts:
-                    (await self.execute(part, ())).close()
-                return
-            for sets, group in groupby(parts, _sets_connection):
-                if sets:
-                    for part in group:
-                        (await self.execute(part, ())).close()
-                else:
-                    await self._run_together(list(group))
+        try:  # a character has up to 4 bytes
+            await self._guarded(Script(self, REQUEST_MAX_BYTES // 4).run(script))
         finally:
             self.autocommit = before
 
-    async def _run_together(self, parts: Sequence[str]) -> None:
-        """Run all statements, or none; in one request if it has room."""
-        self.kept.check_writes()
-        if sum(map(len, parts)) < REQUEST_MAX_BYTES / 4:  # a character has up to 4 bytes
-            for part in parts:
-                self.trace(part)
-            results = await self._at_once([_statement(part) for part in parts])
-            for part, result in zip(parts, results, strict=True):
-                self.kept.ran(statements.verb(part), result)
-            return
+    async def execute_at_once(self, texts: Sequence[str]) -> None:
+        """Commit statements together in one request, without tracing them."""
+        results = await self._at_once([_statement(sql) for sql in texts])
+        for sql, result in zip(texts, results, strict=True):
+            self.kept.ran(statements.verb(sql), result)
+
+    async def execute_batch(self, texts: Sequence[str], *, traces: bool) -> int:
+        """Run a prefix of the statements in the open transaction; return its length, maybe 0.
+
+        The statements before one that fails stay in effect. Their rows are discarded.
+        """
+        self._check_usable()
+        assert self._transaction is not None, "the caller has begun one"
+        request = self._transaction.batch_of(map(_statement, texts), self.kept.state)
+        failure: list[Error] = []
         try:
-            for part in ["BEGIN", *parts, "COMMIT"]:
-                (await self.execute(part, ())).close()
-        except BaseException:
-            await self.rollback()
-            raise
+            await self._ask(request)
+        except Error as error:
+            failure.append(error)
+        results = self._transaction.results
+        for sql in texts[: len(results) + len(failure)] if traces else ():
+            self.trace(sql)
+        for sql, result in zip(texts, results, strict=False):
+            self.kept.ran(statements.verb(sql), result)
+        if not failure:
+            return len(results)
+        if isinstance(failure[0], IntegrityError):
+            self.kept.refused(statements.verb(texts[len(results)]))
+        self._forget_ended()
+        raise failure.pop()
+
+    async def probe(self, sql: str) -> tuple[Any, ...] | None:
+        """Return the first row of a query of the driver's own; None if it is refused."""
+        try:
+            if self._transaction is None:
+                rows = await self._own_query(_statement(sql), Consistency())
+            else:
+                rows = of_result(await self._in_transaction([_statement(sql)]), "SELECT")
+        except Error as error:
+            if not (is_denied(error) or error.sqlite_errorcode == ERROR):
+                raise
+            return None
+        return (await rows.take())[0]
 
     async def write_blob(self, pieces: Iterable[sql_pb2.TransactRequest.WriteBlob]) -> None:
         """Overwrite parts of a blob, in the open transaction or all in one of their own."""
@@ -296,15 +290,11 @@ class Session:
         """Replace the database with a file that does not change; see ``restore.upload``."""
         self._check_usable()
         self.kept.check_writes()
-        await self._fence_abandoned_write()
-        key = await self._new_key()
+        self._keys.renew()  # so that no upload is wasted on a client that servers have evicted
+        key, database = await self._new_key(), self.settings.database
         self._reads = Reads()
-        try:
-            self._know(await upload(self.servers, self.settings.database, path, key, progress))
-        except BaseException as error:
-            if isinstance(error, OutcomeUnknown) or not isinstance(error, Error):
-                self._abandoned_key = key  # a late restore must not undo the next write
-            raise
+        with self._keys.in_flight(key):
+            self._keys.saw(await upload(self.servers, database, path, key, progress))
 
     async def _in_own_transaction(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Run an operation in a transaction that ends with it, whatever the outcome."""
@@ -327,22 +317,22 @@ class Session:
     async def _begin(self, first: Request | None = None) -> None:
         """Begin a transaction, and send its first request with Begin."""
         self._savepoints = None
-        await self._fence_abandoned_write()
-        database, key = self.settings.database, await self._new_key()
         begin = Request.Begin(
-            database=database,
-            idempotency_key=key,
+            database=self.settings.database,
             connection=self.kept.state,
             reads=self._reads.messages(),
             packs_rows=True,
             implicit=first is not None and self.isolation_level not in READS_BELONG,
         )
-        transaction = await self._start(begin, first)
+        transaction = await self._under_new_key(lambda key: self._start(begin, key, first))
         self._rests_on, self._reads = self._reads, Reads()
         self._transaction = transaction  # so that the caller has to roll back if it is lost
         await self._see_what_it_rests_on(transaction)
 
-    async def _start(self, begin: Request.Begin, first: Request | None = None) -> Transaction:
+    async def _start(
+        self, begin: Request.Begin, key: str, first: Request | None = None
+    ) -> Transaction:
+        begin.idempotency_key = key
         try:
             return await Transaction.start(self.servers, begin, first)
         except OperationalError as error:
@@ -351,16 +341,16 @@ class Session:
             raise
 
     async def _fence_abandoned_write(self) -> None:
-        """Ensure that an interrupted autocommit write cannot take effect after the next write.
+        """Ensure that a write with an unknown outcome cannot take effect after the next write.
 
         A stalled server may still hold its request. Committing an empty transaction under the same
         idempotency key makes the leader refuse that request.
         """
-        if not self._abandoned_key:
+        if not self._keys.abandoned:
             return
-        begin = Request.Begin(database=self.settings.database, idempotency_key=self._abandoned_key)
+        begin = Request.Begin(database=self.settings.database)
         try:
-            fence = await self._start(begin)
+            fence = await self._start(begin, self._keys.abandoned)
             try:
                 if fence.open:
                     self.kept.committed(fence.version, await fence.commit())
@@ -368,13 +358,13 @@ class Session:
                 fence.end()
         except Error as error:
             # A refusal of the key means that the write has happened, or is too old to be accepted.
-            if not (isinstance(error, ProgrammingError) or KEY_TOO_OLD in str(error)):
-                raise _fence_failed(error) from error
-        self._abandoned_key = ""
+            if not (isinstance(error, ProgrammingError) or TOO_OLD in str(error)):
+                raise fence_failed(error) from error
+        self._keys.abandoned = ""
 
     async def _see_what_it_rests_on(self, begun: Transaction) -> None:
         """Raise TransactionLost if what was read before a transaction is no longer true."""
-        self._know(begun.version)
+        self._keys.saw(begun.version)
         if not (begun.reads_hold or self._rests_on.hold_at(begun.version)):
             begun.lost, begun.repeatable = True, False
             await begun.rollback()  # last: the caller may be cancelled in it
@@ -414,6 +404,7 @@ class Session:
             raise
         except Error as error:
             transaction.end()
+            self._keys.renew()  # a leader of an earlier release refuses a stale key only here
             self._transaction, self._commit_failure = None, copy(error)  # without its traceback
             raise
         self._transaction = None
@@ -425,7 +416,7 @@ class Session:
         Raises TransactionLost if there can be none.
         """
         for _ in range(REPEATS_MAX):
-            again = await lost.anew(await self._new_key())
+            again = await lost.anew(self._under_new_key)
             if again is not None:
                 self._transaction = again
                 await self._see_what_it_rests_on(again)
@@ -448,10 +439,10 @@ class Session:
         """(any thread) End the statement that runs, be it here or on a server."""
         self._check_open()
         self.servers.interrupt()
-        if self._key:
+        if self._keys.newest:
             beside = self.servers.beside()
             request = sql_pb2.InterruptRequest(
-                database=self.settings.database, idempotency_key=self._key
+                database=self.settings.database, idempotency_key=self._keys.newest
             )
             try:
                 await beside.ask(INTERRUPT, request, Effect.NONE)
@@ -586,25 +577,23 @@ class Session:
 
     async def _at_once(self, parts: Sequence[sql_pb2.Statement]) -> Sequence[sql_pb2.Result]:
         """Run statements as one transaction in one request."""
-        await self._fence_abandoned_write()
-        request = sql_pb2.ExecuteRequest(
-            database=self.settings.database,
-            statements=parts,
-            idempotency_key=await self._new_key(),
-            connection=self.kept.state,
-        )
-        try:
-            response = await self.servers.ask(
-                EXECUTE, request, Effect.KEYED, lambda answer: str(answer.error.message)
+
+        async def write(key: str) -> Any:
+            request = sql_pb2.ExecuteRequest(
+                database=self.settings.database,
+                statements=parts,
+                idempotency_key=key,
+                connection=self.kept.state,
             )
-        except Error:
-            raise
-        except BaseException:
-            self._abandoned_key = request.idempotency_key
-            raise
+            with self._keys.in_flight(key):
+                return await self.servers.ask(
+                    EXECUTE, request, Effect.KEYED, lambda answer: str(answer.error.message)
+                )
+
+        response = await self._under_new_key(write)
         if response.HasField("error"):
             raise from_statement(response.error)
-        self._know(response.version)
+        self._keys.saw(response.version)
         if response.HasField("previous_version"):
             self.kept.committed(response.previous_version, response.version)
         return response.results  # type: ignore[no-any-return]
@@ -676,27 +665,48 @@ class Session:
         refused = response.HasField("error")
         if wanted.level == sql_pb2.LINEARIZABLE:
             if not refused:
-                self._know(response.version)
+                self._keys.saw(response.version)
             counts = not self.autocommit and self.isolation_level == "SERIALIZABLE"
             if counts:  # that there is no such table, too
                 self._reads.add(response)
         if refused:
             raise from_statement(response.error)
 
-    async def _new_key(self) -> str:
-        """Return a key for a write: it begins with a version that the servers knew lately."""
-        if time.monotonic() - self._newest_s > VERSION_OLD_S:
-            before, self._reads = self._reads, Reads()
-            try:
-                (await self._query(NOTHING, Consistency())).close()
-            finally:
-                self._reads = before
-        self._key = f"{self._newest_version}:{uuid4().hex}"
-        return self._key
+    async def _own_query(self, statement: sql_pb2.Statement, wanted: Consistency) -> Rows:
+        """Run a query that the program's next transaction does not depend on."""
+        before, self._reads = self._reads, Reads()
+        try:
+            return await self._query(statement, wanted)
+        finally:
+            self._reads = before
 
-    def _know(self, version: int) -> None:
-        self._newest_version = max(self._newest_version, version)
-        self._newest_s = time.monotonic()
+    async def _contact(self, wanted: Consistency) -> None:
+        """Check that the database responds and, if the read is linearizable, note its version."""
+        try:
+            (await self._own_query(NOTHING, wanted)).close()
+        except OperationalError as error:
+            if not is_denied(error):
+                raise
+            # Older servers refuse every query of a write-only user, but accept an empty write.
+            empty = sql_pb2.ExecuteRequest(database=self.settings.database)
+            self._keys.saw((await self.servers.ask(EXECUTE, empty, Effect.NONE)).version)
+
+    async def _new_key(self) -> str:
+        """Return the key for the next write, which an abandoned write can no longer overtake."""
+        await self._fence_abandoned_write()
+        if self._keys.needs_version:
+            await self._contact(Consistency())
+        return self._keys.make()
+
+    async def _under_new_key(self, write: Callable[[str], Awaitable[T]]) -> T:
+        """Run ``write`` with a new key, and once more if servers have evicted this client."""
+        try:
+            return await write(await self._new_key())
+        except OperationalError as error:
+            if not is_stale(error):
+                raise
+        self._keys.renew()
+        return await write(await self._new_key())
 
     def _check_open(self) -> None:
         if self.closed:
@@ -724,21 +734,8 @@ CONTROL = {
 }
 
 
-def _fence_failed(error: Error) -> OperationalError:
-    return OperationalError(
-        f"the statement was not run, because an earlier, interrupted write may still be in flight: "
-        f"{error}",
-        error.sqlite_errorcode,
-        error.sqlite_errorname,
-    )
-
-
 def _untold(_statement: str) -> None:
     """Nobody traces."""
-
-
-def _sets_connection(sql: str) -> bool:
-    return statements.verb(sql) == "PRAGMA" and statements.reads(sql)
 
 
 def _statement(sql: str) -> sql_pb2.Statement:

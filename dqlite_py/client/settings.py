@@ -196,3 +196,21 @@ def to_addresses(hosts: str) -> tuple[str, ...]:
 
 def _parts(hosts: str) -> list[str]:
     return [one.strip() for one in hosts.split(",") if one.strip()]
+
+
+class ByLevel(int):
+    """sqlite3's LEGACY_TRANSACTION_CONTROL, but false, and equal to False.
+
+    Libraries compare ``autocommit`` with it; programs ask ``if not connection.autocommit``.
+    """
+
+    def __eq__(self, other: object) -> bool:
+        return other in (-1, 0)
+
+    __hash__ = int.__hash__
+
+    def __bool__(self) -> bool:
+        return False
+
+
+BY_LEVEL = ByLevel(-1)

@@ -7,9 +7,9 @@ control is parsed completely, because the driver carries it out itself.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from functools import lru_cache, wraps
-from itertools import pairwise
 from typing import TypeVar
 
 from dqlite_py import lexer
@@ -23,6 +23,17 @@ AFTER_WITH = READS | {"INSERT", "REPLACE", "UPDATE", "DELETE"}
 # settings of one connection: the server says which of them it takes.
 PRAGMAS_SETTING = {"USER_VERSION", "APPLICATION_ID", "CHANGE_LOG"}
 PRAGMAS_DOING = {"DEFER_FOREIGN_KEYS", "INCREMENTAL_VACUUM", "OPTIMIZE"}
+
+_QUOTED = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?|--[^\n]*+|/\*.*?(?:\*/|\Z)"""
+_NAME_CHARACTER = r"[\w$\x80-\U0010ffff]"
+_UNTIL_PARAMETER = re.compile(
+    rf"""(?>[^'"`\[/:@$-]++|{_QUOTED}|(?<={_NAME_CHARACTER})\$|[:@$](?!{_NAME_CHARACTER})|[/-])*+"""
+    rf"(?:[:@$]({_NAME_CHARACTER}++)|\Z)",
+    re.DOTALL,
+)
+# Everything up to the next parenthesis, except for pairs that contain no other.
+_FLAT = rf"""[^()'"`\[/-]++|{_QUOTED}|[/-]"""
+_UNTIL_PARENTHESIS = re.compile(rf"(?>{_FLAT}|\((?>{_FLAT})*+\))*+", re.DOTALL)
 
 T = TypeVar("T")
 KNOWN_MAX = 256
@@ -54,14 +65,22 @@ def verb(sql: str) -> str:
     words = tokens(sql)
     first = next((word for word in words if word != ";"), "").upper()
     if first == "WITH":
-        depth = 0
-        for word in words:
-            depth += {"(": 1, ")": -1}.get(word, 0)
-            if depth == 0 and word.upper() in AFTER_WITH:
-                return word.upper()
+        return next((word for word in _outer_words(sql) if word in AFTER_WITH), first)
     if first == "ROLLBACK" and "TO" in map(str.upper, words):
         return "ROLLBACK TO"
     return first
+
+
+def _outer_words(sql: str) -> Iterator[str]:
+    """Yield the tokens outside of parentheses in capitals, without tokenizing what is inside."""
+    position = depth = 0
+    while token := lexer.TOKEN.match(sql, position):
+        word, position = token.group(), token.end()
+        depth += {"(": 1, ")": -1}.get(word, 0)
+        if depth == 0:
+            yield word.upper()
+        elif skipped := _UNTIL_PARENTHESIS.match(sql, position):
+            position = skipped.end()
 
 
 @remembered
@@ -80,13 +99,7 @@ def reads(sql: str) -> bool:
 @remembered
 def parameter_names(sql: str) -> tuple[str, ...]:
     """Return the names of parameters, which stand behind ``:``, ``@`` or ``$``."""
-    found = pairwise(lexer.tokens(sql))
-    names = (
-        word.group()
-        for mark, word in found
-        if mark.group() in {":", "@", "$"} and mark.end() == word.start()
-    )
-    return tuple(dict.fromkeys(names))
+    return tuple(dict.fromkeys(filter(None, _UNTIL_PARAMETER.findall(sql))))
 
 
 def require_single(sql: str) -> str:

@@ -7,7 +7,7 @@ not tell the second transaction from the first, and goes on in it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -34,6 +34,10 @@ Request = sql_pb2.TransactRequest
 KEPT_MAX, KEPT_MAX_BYTES = 1000, 4 << 20
 BEGIN_SEQUENCE = 1
 MISMATCH = "the server's response belongs to another request"
+# The response of a released leader to a batch, which leaves the transaction open.
+UNKNOWN_REQUEST = "a transaction begins once, and a request says what it wants"
+# Runs a function with a new idempotency key.
+UnderNewKey = Callable[[Callable[[str], Awaitable["Transaction"]]], Awaitable["Transaction"]]
 
 
 class Reads:
@@ -79,6 +83,8 @@ class Transaction:
         self.repeatable = True
         self.commit_sent = False
         self.begin = begin
+        self.results: Sequence[sql_pb2.Result] = ()  # of the latest request's successful statements
+        self._sends_batches = True
         self._servers = servers
         self._stream = stream
         self._sequence = BEGIN_SEQUENCE  # of the latest request
@@ -105,17 +111,19 @@ class Transaction:
         begun._sequence, begun._pending = requests[-1].sequence, first
         return begun
 
-    async def anew(self, key: str) -> Transaction | None:
+    async def anew(self, under_new_key: UnderNewKey) -> Transaction | None:
         """Return a transaction in which this one, which was lost, has been run once more.
 
-        ``key`` is its idempotency key if it has to begin. The pending request is sent in it too.
+        It gets a new key unless it has begun already. The pending request is sent in it too.
         Returns None if it was lost as well. Raises TransactionLost if a response differs, or if no
         server can be reached.
         """
         again, self._turn = self._turn, None
         if again is None:
             try:
-                again = await Transaction.start(self._servers, self._begin_anew(key))
+                again = await under_new_key(
+                    lambda key: self.start(self._servers, self._begin_anew(key))
+                )
             except OperationalError as error:
                 raise TransactionLost(f"the transaction was lost, run it again: {error}") from error
         try:
@@ -147,13 +155,19 @@ class Transaction:
         begin.anew = True  # others have not seen what it saw, so it has the first turn
         return begin
 
+    def batch_of(self, parts: Iterable[sql_pb2.Statement], state: sql_pb2.Connection) -> Request:
+        """Return a request for the statements, or for the first if the leader takes no batches."""
+        if self._sends_batches:
+            return Request(batch=Request.Batch(statements=parts), connection=state)
+        return Request(execute=next(iter(parts)), connection=state)
+
     async def send(self, request: Request) -> None:
         """Send a statement or a blob write; ``result`` returns its result.
 
         Raises TransactionLost if the response to the previous request was never read.
         """
         self._require_idle()
-        self._pending = request
+        self._pending, self.results = request, ()
         with suppress(CallFailed):  # the stream raises it again when the response is read
             await self._send(request)
 
@@ -177,7 +191,9 @@ class Transaction:
         whether the transaction goes on.
         """
         response = await self.answer()
-        if response.HasField("error"):
+        if response.error.message == UNKNOWN_REQUEST and self._sends_batches and self.open:
+            self._sends_batches = False
+        elif response.HasField("error"):
             error = from_statement(response.error)
             # Of a conflict clause that says so, and of its own interruption of a write, a program
             # knows that it ends everything.
@@ -202,8 +218,10 @@ class Transaction:
                 raise error
         request, self._pending = self._pending, None
         assert request is not None, "a response follows a request"
+        is_single = not (request.HasField("batch") or response.HasField("error"))
+        self.results = (response.result,) if is_single else response.results
         if self.repeatable:
-            self._answered.append((request, response))
+            self._answered.extend(_exchanges(request, response))
             self._kept_bytes += request.ByteSize() + response.ByteSize()
             if self._kept_bytes > KEPT_MAX_BYTES or len(self._answered) > KEPT_MAX:
                 self.repeatable = False
@@ -304,6 +322,20 @@ class Transaction:
             return refused  # every time
         why = failure.detail or failure.code
         return TransactionLost(f"the transaction was lost, run it again: {why}")
+
+
+def _exchanges(request: Request, response: Any) -> list[tuple[Request, Any]]:
+    """Return what a replay repeats: a batch as single statements, which any leader accepts."""
+    if not request.HasField("batch"):
+        return [(request, response)]
+    responses = [sql_pb2.TransactResponse(result=result, open=True) for result in response.results]
+    if response.HasField("error") and response.error.message != UNKNOWN_REQUEST:
+        responses.append(sql_pb2.TransactResponse(error=response.error, open=response.open))
+    pairs = zip(request.batch.statements, responses, strict=False)
+    exchanges = [(Request(execute=statement), single) for statement, single in pairs]
+    if exchanges:
+        exchanges[0][0].connection.CopyFrom(request.connection)
+    return exchanges
 
 
 def _matches(response: Any, sequence: int) -> bool:

@@ -102,7 +102,7 @@ def converters(
     found = []
     for name, declared, *_ in description:
         converter = None
-        if detect_types & sqlite3.PARSE_COLNAMES and (named := _NAMED_TYPE.match(name)):
+        if detect_types & sqlite3.PARSE_COLNAMES and (named := _named_type(name)):
             converter = CONVERTERS.get(named[2].upper())
         if converter is None and detect_types & sqlite3.PARSE_DECLTYPES and declared:
             converter = CONVERTERS.get(re.split(r"[ (]", declared)[0].upper())
@@ -110,9 +110,14 @@ def converters(
     return found
 
 
+def _named_type(name: str) -> re.Match[str] | None:
+    # Without an end, each bracket that is never closed would be scanned to the end of the name.
+    return _NAMED_TYPE.match(name, 0, name.rfind("]") + 1)
+
+
 def without_type(name: str) -> str:
     """Return a column's name without the type that PARSE_COLNAMES finds behind it."""
-    named = _NAMED_TYPE.match(name)
+    named = _named_type(name)
     return name if named is None else named[1]
 
 

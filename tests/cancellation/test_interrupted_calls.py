@@ -152,7 +152,7 @@ def test_an_interrupted_write_cannot_overtake_the_next_one(
     with connection:
         connection.execute("UPDATE t SET a = 'next'")
     if not arrives_first:
-        with pytest.raises(dqlite_py.ProgrammingError, match="idempotency key"):
+        with pytest.raises(dqlite_py.DatabaseError, match="idempotency key"):
             deliver()
     assert committed(url) == ["next"]
 

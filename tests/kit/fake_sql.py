@@ -329,6 +329,12 @@ def _answer(
             response.version = database.version
         elif request.HasField("rollback"):
             database.rollback()
+        elif request.HasField("batch"):
+            state = request.connection
+            for statement in request.batch.statements:
+                single = sql_pb2.TransactRequest(execute=statement, connection=state)
+                response.results.append(database.step(single))
+                state = None
         else:
             response.result.CopyFrom(database.step(request))
     except StatementError as error:

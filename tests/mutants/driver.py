@@ -39,9 +39,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="interrupted-write-is-not-fenced",
-        within="Session._at_once",
-        old="self._abandoned_key = request.idempotency_key",
-        new="",
+        within="WriteKeys.in_flight",
+        old="self.abandoned = key",
+        new="pass",
         slip="closing the connection seems to withdraw the request",
         breaks="the writes of a connection take effect in order",
         chosen_from="code",

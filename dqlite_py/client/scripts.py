@@ -1,0 +1,179 @@
+"""Runs scripts with few requests, and with the results of running each statement by itself.
+
+Consecutive statements that change rows share a request, and consecutive INSERT statements are
+merged into one. If such a shortcut fails, it is undone and the statements run without it, so the
+caller sees the error of the statement at fault.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING, Any
+
+from dqlite_py import inserts
+from dqlite_py.client import statements
+from dqlite_py.client.exceptions import INTERRUPTED, Error, TransactionLost
+from dqlite_py.client.rows import CHANGES
+
+if TYPE_CHECKING:
+    from dqlite_py.client.session import Session
+
+MIN_STATEMENTS = 32  # fewer are not worth the query that checks the foreign keys
+BATCH_STATEMENTS = 1000
+_ENDS_OR_BEGINS = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE", "ROLLBACK TO"}
+_SAVEPOINT = "dqlite_py_merged_inserts"
+# Whether foreign keys are on, whether one refers to its own table, and whether one is deferred.
+_FOREIGN_KEYS = """SELECT foreign_keys,
+    EXISTS (SELECT 1 FROM sqlite_schema AS t, pragma_foreign_key_list(t.name) AS k
+        WHERE t.type = 'table' AND k."table" = t.name COLLATE NOCASE),
+    EXISTS (SELECT 1 FROM sqlite_schema WHERE sql LIKE '%deferred%')
+    FROM pragma_foreign_keys"""
+
+
+class Script:
+    """One call of ``executescript``, on a session with autocommit and no open transaction."""
+
+    def __init__(self, session: Session, max_characters: int) -> None:
+        """``max_characters`` limits the SQL in one request."""
+        self._session = session
+        self._max_characters = max_characters
+        self._foreign_keys: tuple[Any, ...] | None = None  # the row of _FOREIGN_KEYS
+        self._declares_foreign_key = self._declares_deferred = False
+
+    async def run(self, script: str) -> None:
+        """Run the statements; see ``Session.execute_script`` for what forms a transaction."""
+        parts = [(verb, sql) for sql in statements.split(script) if (verb := statements.verb(sql))]
+        definitions = " ".join(sql for verb, sql in parts if verb in {"CREATE", "ALTER"}).lower()
+        self._declares_foreign_key = "references" in definitions or "rename" in definitions
+        self._declares_deferred = "deferred" in definitions
+        if any(verb in _ENDS_OR_BEGINS for verb, _ in parts):
+            await self._in_order(parts)
+            return
+        for sets_connection, group in groupby(parts, _sets_connection):
+            await (self._in_order if sets_connection else self._atomically)(list(group))
+
+    async def _atomically(self, parts: Sequence[tuple[str, str]]) -> None:
+        """Run all statements or none; in one request if they fit."""
+        session, texts = self._session, [sql for _, sql in parts]
+        session.kept.check_writes()
+        if sum(map(len, texts)) >= self._max_characters:
+            try:
+                await self._in_order([("BEGIN", "BEGIN"), *parts, ("COMMIT", "COMMIT")])
+            except BaseException:
+                await session.rollback()
+                raise
+            return
+        self._trace(texts)
+        if len(texts) >= MIN_STATEMENTS:
+            may_merge, _ = await self._shortcuts()
+            merged = _merged(texts) if may_merge else texts
+            if len(merged) < len(texts) and await self._try_at_once(merged):
+                return
+        await session.execute_at_once(texts)
+
+    async def _in_order(self, parts: Sequence[tuple[str, str]]) -> None:
+        """Run statements until one fails. Outside a transaction, those before it stay committed."""
+        for changes_rows, group in groupby(parts, lambda part: part[0] in CHANGES):
+            texts = [sql for _, sql in group]
+            if changes_rows and len(texts) > 1:
+                await self._change_rows(texts)
+            else:
+                await self._one_by_one(texts)
+
+    async def _one_by_one(self, texts: Sequence[str]) -> None:
+        for sql in texts:
+            (await self._session.execute(sql, ())).close()
+
+    async def _change_rows(self, texts: Sequence[str]) -> None:
+        self._session.kept.check_writes()
+        may_merge = may_share = False
+        if len(texts) >= MIN_STATEMENTS:
+            may_merge, may_share = await self._shortcuts()
+        for chunk in self._chunks(texts):
+            merged = _merged(chunk) if may_merge else chunk
+            if self._session.in_transaction:
+                if len(merged) < len(chunk) and await self._try_in_savepoint(merged):
+                    self._trace(chunk)
+                else:
+                    await self._in_batches(chunk, traces=True)
+            elif may_share and await self._try_at_once(merged):
+                self._trace(chunk)
+            else:
+                await self._one_by_one(chunk)
+
+    def _chunks(self, texts: Sequence[str]) -> Iterator[Sequence[str]]:
+        start = characters = 0
+        for end, sql in enumerate(texts):
+            characters += len(sql)
+            if end > start and (
+                characters > self._max_characters or end - start == BATCH_STATEMENTS
+            ):
+                yield texts[start:end]
+                start, characters = end, len(sql)
+        yield texts[start:]
+
+    async def _shortcuts(self) -> tuple[bool, bool]:
+        """Return whether INSERTs may be merged, and whether statements may share a commit.
+
+        Merging would postpone the check of a foreign key that refers to its own table, and sharing
+        that of a deferred one. The schema is queried once; the script's own text covers the rest.
+        """
+        state = self._session.kept.state
+        if state.HasField("foreign_keys") and not state.foreign_keys:
+            return True, True
+        if self._foreign_keys is None:
+            self._foreign_keys = await self._session.probe(_FOREIGN_KEYS) or (True, True, True)
+        by_default, refers_to_itself, is_deferred = self._foreign_keys
+        if not (by_default or state.foreign_keys):
+            return True, True
+        may_merge = not (refers_to_itself or self._declares_foreign_key)
+        return may_merge, not (is_deferred or self._declares_deferred)
+
+    async def _try_at_once(self, texts: Sequence[str]) -> bool:
+        """Commit statements together; return False if SQLite refused one, which undoes all."""
+        try:
+            await self._session.execute_at_once(texts)
+        except Error as error:
+            if not _is_refusal(error):
+                raise
+            return False
+        return True
+
+    async def _try_in_savepoint(self, texts: Sequence[str]) -> bool:
+        """Run statements in the open transaction; undo them and return False if one is refused."""
+        before = self._session.kept.snapshot()
+        try:
+            await self._in_batches([f"SAVEPOINT {_SAVEPOINT}", *texts, f"RELEASE {_SAVEPOINT}"])
+        except Error as error:
+            if not (_is_refusal(error) and self._session.accepts_statements):
+                raise
+            self._session.kept.go_back(before)
+            await self._in_batches([f"ROLLBACK TO {_SAVEPOINT}", f"RELEASE {_SAVEPOINT}"])
+            return False
+        return True
+
+    async def _in_batches(self, texts: Sequence[str], *, traces: bool = False) -> None:
+        done = 0
+        while done < len(texts):
+            done += await self._session.execute_batch(texts[done:], traces=traces)
+
+    def _trace(self, texts: Sequence[str]) -> None:
+        for sql in texts:
+            self._session.trace(sql)
+
+
+def _sets_connection(part: tuple[str, str]) -> bool:
+    verb, sql = part
+    return verb == "PRAGMA" and statements.reads(sql)
+
+
+def _merged(texts: Sequence[str]) -> Sequence[str]:
+    """Merge INSERTs, except the last statement, whose count ``changes()`` returns afterwards."""
+    return [*(sql for sql, _ in inserts.merged(texts[:-1], str)), texts[-1]]
+
+
+def _is_refusal(error: Error) -> bool:
+    """Return whether SQLite refused a statement, other than at the program's own request."""
+    is_sqlites = error.sqlite_errorcode is not None and not isinstance(error, TransactionLost)
+    return is_sqlites and str(error) != INTERRUPTED

@@ -1,0 +1,86 @@
+"""The idempotency keys of one connection: ``VERSION:seq:CLIENT:NUMBER``.
+
+Servers store one record for all keys with the same version and client id, and refuse a number
+lower than the stored one. See "Idempotency keys" in sql/DESIGN.md.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from uuid import uuid4
+
+from dqlite_py.client.exceptions import Error, OperationalError, OutcomeUnknown
+
+# Servers refuse a key whose version is older than the records that they still have.
+VERSION_OLD_S = 20.0
+CLIENT_VERSIONS = 100_000  # the lifetime of a client id: 50,000 log entries, half that of a record
+TOO_OLD = "the idempotency key is too old"
+_NO_RECORD = f"{TOO_OLD} to tell"
+
+
+class WriteKeys:
+    """Makes keys for writes that are sent one at a time."""
+
+    def __init__(self) -> None:
+        self.newest = ""  # the key of the newest request or transaction that writes
+        self.abandoned = ""  # the key of a write with an unknown outcome, which may be in flight
+        self._version = 0  # the newest version of the database that a server has reported
+        self._version_s = float("-inf")  # when one last did
+        self._prefix = ""
+        self._prefix_version = self._number = self._process_id = 0
+
+    @property
+    def needs_version(self) -> bool:
+        """Whether ``saw`` must be given a current version before the next key is made."""
+        return time.monotonic() - self._version_s > VERSION_OLD_S
+
+    def saw(self, version: int) -> None:
+        """Note a version of the database that a server has just reported."""
+        self._version = max(self._version, version)
+        self._version_s = time.monotonic()
+
+    def make(self) -> str:
+        """Return the next key. A forked process gets a client id of its own."""
+        is_old = self._version - self._prefix_version > CLIENT_VERSIONS
+        if is_old or self._process_id != os.getpid():
+            self._prefix = f"{self._version}:seq:{uuid4().hex}:"
+            self._prefix_version, self._process_id = self._version, os.getpid()
+        self._number += 1
+        self.newest = f"{self._prefix}{self._number:016x}"
+        return self.newest
+
+    @contextmanager
+    def in_flight(self, key: str) -> Iterator[None]:
+        """Mark the key as abandoned if the block is interrupted, or its outcome is unknown."""
+        try:
+            yield
+        except BaseException as error:
+            if isinstance(error, OutcomeUnknown) or not isinstance(error, Error):
+                self.abandoned = key
+            raise
+
+    def renew(self) -> None:
+        """Give the next key a new client id and a current version."""
+        self._process_id, self._version_s = 0, float("-inf")
+
+
+def is_stale(error: Error) -> bool:
+    """Return whether the first attempt of a write was refused for the age of its key.
+
+    The write has not run, so it can be sent again under a renewed key.
+    """
+    is_refusal = error.sqlite_errorcode is None and not isinstance(error, OutcomeUnknown)
+    return is_refusal and _NO_RECORD in str(error)
+
+
+def fence_failed(error: Error) -> OperationalError:
+    """Return the error for a write that could not be ordered after an abandoned one."""
+    return OperationalError(
+        f"the statement was not run, because an earlier, interrupted write may still be in flight: "
+        f"{error}",
+        error.sqlite_errorcode,
+        error.sqlite_errorname,
+    )
