@@ -26,6 +26,7 @@ from dqlite_py.journal.datadir import DataDir
 from dqlite_py.server.backup_checks import probe_destinations, require_valid_backup_settings
 from dqlite_py.server.membership import let_witness_join, reset_cluster
 from dqlite_py.server.server import Host, Server, run_until
+from dqlite_py.sql.watchdog import watching
 from dqlite_py.system import memory, open_files
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.event_loop import new_event_loop
@@ -126,7 +127,8 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
     process.heed_signals()
     beside = [asyncio.ensure_future(one) for one in (process.report(), memory.keep_small())]
     try:
-        return await run_until(process.stop, config, process.host)
+        with watching(config.limits.sql_memory_bytes, owns_process=True):
+            return await run_until(process.stop, config, process.host)
     finally:
         for task in beside:
             task.cancel()

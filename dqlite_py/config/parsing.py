@@ -173,6 +173,15 @@ def integer(
     return parse
 
 
+def integer_or_zero(low: int) -> Callable[[str, Any], int]:
+    """Return a reader of whole numbers from ``low`` on, and of 0, which selects a default."""
+
+    def parse(setting: str, value: Any) -> int:
+        return integer(None)(setting, value) and integer(low)(setting, value)
+
+    return parse
+
+
 def _whole(value: Any) -> int:
     """Return the number that a text means.
 

@@ -181,6 +181,13 @@ class LimitConfig:
         "30s",
         "Processor time that an SQL query may take until its next row.",
     )
+    sql_memory_bytes: int = setting(
+        "sql-memory-limit",
+        parsing.integer_or_zero(16 << 20),
+        0,
+        "Bytes of memory for all SQL statements together, at least 16 MiB; 0: an eighth of the "
+        "memory of the machine or the cgroup, at most 256 MiB.",
+    )
     sql_idle_s: float = setting(
         "sql-idle-timeout",
         parsing.duration(SHORTEST_S),

@@ -16,6 +16,7 @@ from dqlite_py.embedded.pending import PendingCall
 from dqlite_py.errors import ServerStopped
 from dqlite_py.replica.directory import Directory
 from dqlite_py.server.server import Host, Server, first_cause, run_until
+from dqlite_py.sql.watchdog import watching
 from dqlite_py.system.event_loop import new_event_loop
 
 T = TypeVar("T")
@@ -125,7 +126,8 @@ class MemberThread:
         host = Host(self._opened, lambda: self.ready.set_result(None), DIRECT_READERS)
         exiting = asyncio.ensure_future(_stop_at_exit(stop))
         try:
-            await run_until(stop, self._config, host)
+            with watching(self._config.limits.sql_memory_bytes, owns_process=False):
+                await run_until(stop, self._config, host)
         finally:
             exiting.cancel()
             with self._lock:

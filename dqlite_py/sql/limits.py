@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 
 from dqlite_py.records import dataclass
 from dqlite_py.sqlite.statements import INTERRUPTED, StatementError
+from dqlite_py.system.memory import page_faults
 from dqlite_py.system.time_slices import wait_for_slice
 
 
@@ -24,13 +26,18 @@ class SqlLimits:
     """All the time that the client of a transaction may think while others wait."""
 
 
+def _current_thread() -> tuple[int, int]:
+    thread = threading.current_thread()
+    return time.pthread_getcpuclockid(threading.get_ident()), thread.native_id or 0
+
+
 class Work:
     """What a thread does for statements, by the time that it has had a processor.
 
     The thread may sleep in each method until its tenant has the next time slice.
     """
 
-    __slots__ = ("_ends_s", "_limit_s", "_tenant", "_used_s", "stopped")
+    __slots__ = ("_ends_s", "_limit_s", "_tenant", "_thread", "_used_s", "stopped")
 
     def __init__(
         self,
@@ -45,11 +52,13 @@ class Work:
         self._used_s = used_s
         self._tenant = tenant
         self._ends_s: float | None = 0.0
+        self._thread = (0, 0)  # its CPU clock and its native ID, once it works
         self.stopped = False  # (any thread) set when nobody wants it any more
 
     def begin(self) -> None:
         """Count from now on; called by the thread that works."""
         wait_for_slice(self._tenant)
+        self._thread = _current_thread()
         self._ends_s = self._used_s() + self._limit_s
 
     def begin_when_asked(self) -> None:
@@ -58,6 +67,7 @@ class Work:
         Most requests end before. To ask the system costs as much as a part of a small write.
         """
         wait_for_slice(self._tenant)
+        self._thread = _current_thread()
         self._ends_s = None
 
     def is_over(self) -> bool:
@@ -68,6 +78,23 @@ class Work:
         if not self.stopped:
             wait_for_slice(self._tenant)
         return self.stopped or self._used_s() > self._ends_s
+
+    def is_overdue(self) -> bool:
+        """(watchdog) Like ``is_over`` for another thread than the one that works; never sleeps."""
+        clock_id, thread_id = self._thread
+        if self.stopped or not thread_id or self._used_s is not time.thread_time:
+            return self.stopped
+        try:
+            used_s = time.clock_gettime(clock_id)
+        except OSError:  # the thread has ended meanwhile
+            return False
+        if (ends_s := self._ends_s) is None:
+            ends_s = self._ends_s = used_s + self._limit_s
+        return used_s > ends_s
+
+    def page_faults(self) -> int:
+        """(watchdog) Return how many new pages of memory the working thread has touched."""
+        return page_faults(self._thread[1])
 
     def why(self, error: StatementError) -> StatementError:
         """Return the error of a statement as its client is told: it may have asked for its end."""

@@ -135,6 +135,7 @@ class Pieces:
         statements = Statements(
             session,
             is_late=self._is_late,
+            deadline=self._work,
             result_bytes_max=_ANY_SIZE,
             state=values.state(request.connection, self.version),
         )

@@ -36,7 +36,7 @@ def read(
     """
     work = Work(0, SHORT_S, tenant=tenant)
     work.begin()
-    response = read_all(session, request, version, work.is_over, SHORT_BYTES)
+    response = read_all(session, request, version, work.is_over, SHORT_BYTES, work)
     if response is None or response.error.code in {INTERRUPTED, TOO_LARGE}:
         return pb.QueryResponse(unfinished=True), False
     return response, not work.is_over()
@@ -53,7 +53,7 @@ def read_together(
         one = pb.QueryRequest(
             statement=statement, connection=request.connection, packs_rows=request.packs_rows
         )
-        response = read_all(session, one, version, work.is_over, left_bytes)
+        response = read_all(session, one, version, work.is_over, left_bytes, work)
         if response is None:
             response = pb.QueryResponse(error=values.statement_error(NEEDS_LEADER))
         found.append(response)
@@ -68,6 +68,7 @@ def read_all(
     version: int,
     is_late: Callable[[], bool],
     bytes_max: int,
+    deadline: Work | None = None,
 ) -> pb.QueryResponse | None:
     """(reader) Return the whole answer; None if only the leader can find it.
 
@@ -76,6 +77,7 @@ def read_all(
     statements = Statements(
         session,
         is_late=is_late,
+        deadline=deadline,
         result_bytes_max=bytes_max,
         state=values.state(request.connection, version),
     )

@@ -16,8 +16,11 @@ from dqlite_py.errors import (
     RequestRefused,
     RequestTooLarge,
     StatementFailed,
+    TransactionEnded,
 )
 from dqlite_py.sqlite.connections import translate
+from dqlite_py.sqlite.supervisor import SUPERVISOR, OutOfMemory, roll_back
+from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
 from dqlite_py.vfs.wal import CHECKED_FRAMES, NO_LIMIT, VirtualWal, WalIndex
 
 T = TypeVar("T")
@@ -147,7 +150,7 @@ class BatchRunner:
     def begin(self, frames: int, max_frames: int) -> None:
         """Begin a transaction that other calls go on with."""
         self._limit(frames, max_frames)
-        self._connection.execute("BEGIN")
+        SUPERVISOR.retrying(partial(self._connection.execute, "BEGIN"))
 
     def within(self, job: Callable[[apsw.Connection], T]) -> T:
         """Run a job in it; raises what the job does, RequestTooLarge, or ``translate``'s error."""
@@ -159,17 +162,23 @@ class BatchRunner:
                 raise self._refusal or RequestTooLarge() from error
             if isinstance(error, DqliteError):
                 raise
-            raise translate(error, self._path) from error
+            failure = translate(error, self._path)
+            if isinstance(failure, OutOfMemory) or isinstance(error, TemporaryFileFailed):
+                self.undo()  # the job may have stopped halfway through its own bookkeeping
+                raise TransactionEnded from error
+            raise failure from error
 
     def commit(self) -> None:
         """End it; raises RequestTooLarge or Fatal with everything undone."""
         done = False
         try:
-            self._connection.execute("COMMIT")
+            SUPERVISOR.with_reserve(partial(self._connection.execute, "COMMIT"))
             done = True
         except apsw.Error as error:
             if self._wal.limit_hit:
                 raise self._refusal or RequestTooLarge() from error
+            if isinstance(error, apsw.NoMemError | TemporaryFileFailed):
+                raise TransactionEnded from error
             raise self._as_fatal(error) from error
         finally:
             if done:
@@ -180,8 +189,7 @@ class BatchRunner:
     def undo(self) -> None:
         """Take all of it back."""
         self._wal.frame_limit = NO_LIMIT
-        if self._connection.in_transaction:
-            self._connection.execute("ROLLBACK")
+        roll_back(self._connection)
 
     # --- attempts at a batch ----------------------------------------------------------------------
     def _attempt(
@@ -247,7 +255,7 @@ class BatchRunner:
                 restore(before)
                 results.append(error)
             except apsw.Error as error:
-                if self._wal.limit_hit:
+                if self._wal.limit_hit or isinstance(error, apsw.NoMemError):
                     raise
                 raise _ChangedFirst from error
             if self._wal.limit_hit:
@@ -271,7 +279,7 @@ class BatchRunner:
             if self._wal.limit_hit:
                 raise
             result = translate(error, self._path)
-            if isinstance(result, Fatal):
+            if isinstance(result, Fatal | OutOfMemory):
                 raise result from error
         if self._wal.limit_hit:
             raise apsw.FullError("transaction exceeds the entry limit")
@@ -286,7 +294,7 @@ class BatchRunner:
     def _name_the_large_one(
         self, jobs: Sequence[Job], refused: dict[int, DqliteError], error: apsw.FullError
     ) -> None:
-        if not self._wal.limit_hit:
+        if not (self._wal.limit_hit or isinstance(error, TemporaryFileFailed)):
             raise translate(error, self._path) from error
         alive = [number for number in range(len(jobs)) if number not in refused]
         if len(alive) > 1:
@@ -296,14 +304,13 @@ class BatchRunner:
     def _as_fatal(self, error: apsw.Error) -> DqliteError:
         """Name an error of BEGIN, SAVEPOINT, RELEASE or COMMIT; no request explains it."""
         failure = translate(error, self._path)
-        if isinstance(failure, RequestRefused):
+        if isinstance(failure, RequestRefused) and not isinstance(failure, OutOfMemory):
             return InvariantBroken(detail=f"transaction control failed: {error}")
         return failure
 
     def _undo(self, frames: int) -> None:
         """Roll back to the ``frames`` that were there before."""
-        if self._connection.in_transaction:
-            self._connection.execute("ROLLBACK")
+        roll_back(self._connection)
         if self._index.max_frame != frames:
             raise InvariantBroken(detail="a transaction that was rolled back left frames")
         self._wal.drop_from(frames)

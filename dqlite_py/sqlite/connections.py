@@ -17,11 +17,13 @@ from dqlite_py.errors import (
     InvariantBroken,
     StatementFailed,
 )
+from dqlite_py.sqlite.supervisor import OutOfMemory
+from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
 from dqlite_py.vfs.sums import DamagedPageError
 from dqlite_py.vfs.wal import NodeVFS
 
 SQLITE_VERSION: Final[str] = apsw.sqlite_lib_version()
-_STATEMENT_CACHE = 64
+STATEMENT_CACHE: Final = 64  # compiled statements of one connection
 _CORRUPT = (apsw.CorruptError, apsw.NotADBError, apsw.FormatError)
 _DISK = (apsw.IOError, apsw.FullError, apsw.CantOpenError)
 _LOCKS = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError)
@@ -33,7 +35,7 @@ def open_bare(vfs: NodeVFS, path: str) -> apsw.Connection:
         path,
         flags=apsw.SQLITE_OPEN_READWRITE,
         vfs=vfs.vfs_name,
-        statementcachesize=_STATEMENT_CACHE,
+        statementcachesize=STATEMENT_CACHE,
     )
 
 
@@ -94,6 +96,10 @@ def translate(error: apsw.Error, path: str) -> DqliteError:
         return DamagedPage(path=path, detail=str(error), page=error.number)
     if getattr(error, "extendedresult", None) == apsw.SQLITE_CORRUPT_VTAB:
         return StatementFailed(detail=str(error))  # the rows of its shadow tables, not the file
+    if isinstance(error, TemporaryFileFailed):
+        return StatementFailed(detail=str(error))
+    if isinstance(error, apsw.NoMemError):
+        return OutOfMemory(detail=str(error))
     detail = f"{type(error).__name__}: {error}"
     if isinstance(error, _CORRUPT):
         return CorruptFile(path=path, detail=detail)
@@ -107,6 +113,6 @@ def translate(error: apsw.Error, path: str) -> DqliteError:
 def translate_at_open(error: apsw.Error, path: str) -> DqliteError:
     """Like ``translate`` for an error while connections are opened, when no request is to blame."""
     failure = translate(error, path)
-    if isinstance(failure, StatementFailed):
+    if isinstance(failure, StatementFailed) and not isinstance(failure, OutOfMemory):
         return CorruptFile(path=path, detail=f"{type(error).__name__}: {error}")
     return failure

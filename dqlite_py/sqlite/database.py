@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 import apsw
@@ -20,16 +21,14 @@ from dqlite_py.errors import (
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.batch import BatchRunner, Budget, Job
 from dqlite_py.sqlite.checkpoint import CheckpointResult, copy_frames
-from dqlite_py.sqlite.connections import (
-    open_bare,
-    translate,
-    translate_at_open,
-)
+from dqlite_py.sqlite.connections import open_bare, translate, translate_at_open
 from dqlite_py.sqlite.integrity import database_problems, require_pages
 from dqlite_py.sqlite.open_connections import OpenConnections, Opening
 from dqlite_py.sqlite.positions import Hold, Holds, Position
 from dqlite_py.sqlite.readers import Stop
 from dqlite_py.sqlite.replacement import Replacement, write_pages
+from dqlite_py.sqlite.supervisor import SUPERVISOR
+from dqlite_py.sqlite.temporary_files import DatabaseVFS, TemporaryFiles
 from dqlite_py.vfs.frames import (
     Before,
     FrameBatch,
@@ -56,7 +55,6 @@ from dqlite_py.vfs.wal import (
     LOST,
     NO_LIMIT,
     MainFileOpener,
-    NodeVFS,
     VirtualWal,
     WalIndex,
     open_real_file,
@@ -99,6 +97,7 @@ class Database:
         open_main_file: MainFileOpener | None = None,
         overflow: Overflow | None = None,
         sums: PageSums | None = None,
+        temporary: TemporaryFiles | None = None,
         large_bytes: int = UNLIMITED_BYTES,
         writer_cache_kib: int = 4096,
         reader_cache_kib: int = 1024,
@@ -116,25 +115,23 @@ class Database:
         Raises CorruptFile if the file is no database of that page size in WAL format or another
         program left files beside it, DiskFailed if it can not be opened or is in use elsewhere.
         """
-        self.path, self.page_size = path, page_size
-        self._clock = clock
+        self.path, self.page_size, self._clock = path, page_size, clock
         self._writer_cache_kib, self._reader_cache_kib = writer_cache_kib, reader_cache_kib
         self._wal = VirtualWal(page_size, overflow)
         self._large_frames = large_bytes // page_size
         self._kept_frames = self._large_frames if overflow is not None else NO_LIMIT
         self._ahead = self.batches_ahead = 0  # frames of an unfinished commit; batches with them
+        self._reader_count = 0
         self._captured_on = Position(0, 0, 0)  # what the newest commit changed
         # On which state the newest delta of a page rests, for those since the last checkpoint.
         self._deltas: dict[int, Position] = {}
         self._damage: CorruptFile | None = None  # on which a delta rests
         self.sums = sums or PageSums(page_size)
-        self._vfs = NodeVFS(self._wal, open_main_file or open_real_file, self.sums)
+        self._vfs = DatabaseVFS(self._wal, open_main_file or open_real_file, self.sums, temporary)
         self._vfs.refuse_foreign_files(path)
         self._opened: OpenConnections | None = None
-        self._replaying = True
-        self._dormant = self._closed = False
+        self._replaying, self._dormant, self._closed = True, False, False
         self._keys_hold = False  # read from the first page whenever the connections are opened
-        self._reader_count = 0
         self._held: Position | None = None  # where a transaction over several calls began
         self._holds = Holds()
         self.budget: Budget | None = None  # of the transactions that begin from now on
@@ -149,7 +146,7 @@ class Database:
     def _open_locker(self) -> None:
         """Open the connection that holds the file lock and the wal-index, and runs no SQL."""
         try:
-            self._locker = open_bare(self._vfs, self.path)
+            self._locker = SUPERVISOR.retrying(partial(open_bare, self._vfs, self.path))
             file = self._vfs.latest_main_file
             if file is None:
                 raise InvariantBroken(detail="SQLite did not open the database file")
@@ -247,7 +244,8 @@ class Database:
                 reader_cache_kib=self._reader_cache_kib,
                 foreign_keys=self._keys_hold,
             )
-            self._opened = opening.open(self._reader_count, self._kept_frames)
+            open_all = partial(opening.open, self._reader_count, self._kept_frames)
+            self._opened = SUPERVISOR.retrying(open_all)
         except apsw.Error as error:
             raise translate_at_open(error, self.path) from error
 
@@ -393,10 +391,12 @@ class Database:
         """
         runner, before = self._writing()
         max_frames = max(1, max_frames_bytes // self.page_size)
-        done = False
+        frames, done = self._place(before), False
         try:
-            results = runner.run(
-                jobs, mark, restore, self._place(before), max_frames, refuses_first=refuses_first
+            results = SUPERVISOR.retrying(
+                lambda: runner.run(
+                    jobs, mark, restore, frames, max_frames, refuses_first=refuses_first
+                )
             )
             done = True
         finally:
@@ -638,11 +638,11 @@ class Database:
         least as new as all that ``query`` sees, which may be speculative. Raises ReadInterrupted
         (run it again, unless ``stop`` was set), TooManyRequests, StatementFailed, or Fatal.
         """
-        return self._sql().readers.read(query, first_step, stop)
+        return SUPERVISOR.retrying(partial(self._sql().readers.read, query, first_step, stop))
 
     def read_statement(self, query: Callable[[apsw.Connection], T]) -> T:
         """Like ``read`` for a query that is one statement, whose snapshot nobody has to know."""
-        return self._sql().readers.read(query, None)
+        return SUPERVISOR.retrying(partial(self._sql().readers.read, query, None))
 
     def read_now(
         self, query: Callable[[apsw.Connection], T], *, is_one_statement: bool = False
@@ -652,7 +652,8 @@ class Database:
         One statement is a transaction by itself, which costs less than half. Not subject to
         ``pause_readers``; raises ReadInterrupted during a rollback.
         """
-        return self._sql().loop_reader.read(query, None if is_one_statement else _nothing)
+        first_step = None if is_one_statement else _nothing
+        return SUPERVISOR.retrying(partial(self._sql().loop_reader.read, query, first_step))
 
     def size_in_use_bytes(self) -> int:
         """Return the size without free pages, in bytes; like ``read_now``."""

@@ -18,8 +18,11 @@ from dqlite_py import lexer
 from dqlite_py.sqlite import functions
 from dqlite_py.sqlite.change_log import ASKS, ChangeLog
 from dqlite_py.sqlite.columns import BLANK
+from dqlite_py.sqlite.connection_limits import ConnectionLimits
 from dqlite_py.sqlite.connection_state import DATA_VERSION, SWITCHES, StateInForce
+from dqlite_py.sqlite.costs import VALUE_BYTES_MAX
 from dqlite_py.sqlite.haste import Haste
+from dqlite_py.sqlite.nesting import WRITES_MAX
 from dqlite_py.sqlite.renewal import Schema
 from dqlite_py.sqlite.schema_identity import SchemaIdentity
 from dqlite_py.sqlite.touched import KEPT_MAX, Touched
@@ -28,13 +31,13 @@ _COMPILED_BYTES_MAX: Final = 16_384  # of a text that apsw keeps compiled
 USERS = apsw.SQLITE_PREPARE_PERSISTENT  # marks users' statements in apsw's cache: see ``Guard``
 OURS = "_dqlite_"  # tables with such names
 SQLITES = "sqlite_"  # likewise
-VALUE_BYTES_MAX = 48 << 20  # of one value or row; an entry of the log holds no more
 TEXT_BYTES_MAX = 4 << 20  # of one statement
 
 _MODULES = frozenset(
     ("fts3", "fts4", "fts5", "fts5vocab", "fts4aux", "rtree", "rtree_i32", "geopoly")
 )
 _FUNCTIONS = frozenset(("load_extension", "fts3_tokenizer"))
+_WRITES: Final = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
 _TEMPORARY = frozenset(
     (
         apsw.SQLITE_CREATE_TEMP_INDEX,
@@ -179,7 +182,9 @@ class Guard:
         "_own_questions",
         "_parameters",
         "_schema",
+        "_writes",
         "haste",
+        "limits",
         "on",
         "questions",
         "refusal",
@@ -199,8 +204,10 @@ class Guard:
         self.touched = Touched()  # by the statement that runs, or did last
         self._schema = Schema(self.schema_token)
         self._parameters: Any = ()
+        self._writes = 0  # authorizer calls about them while the statement is compiled
         self._log: ChangeLog | None = None
         self.state = StateInForce(connection)
+        self.limits = ConnectionLimits(connection, self)
         self.on = False
         self.questions = 0  # that it was asked about users' statements
         self.savepoints = False  # whether users may set and release them
@@ -211,7 +218,7 @@ class Guard:
 
     def begin(self, text: str, parameters: Any) -> None:
         """A statement of a user is to be run, which may be compiled already."""
-        known = self._known
+        known, self._writes = self._known, 0
         self.touched = known.pop(text) if text in known else Touched()
         if len(text) <= _COMPILED_BYTES_MAX:  # SQLite is asked about longer ones each time
             known[text] = self.touched
@@ -238,19 +245,26 @@ class Guard:
                 self.on = was_on
         return touched
 
-    def tell_triggers(self, connection: apsw.Connection, *, is_known: bool) -> None:
-        """See that triggers of the statement, which is to begin, find what changes() is to tell.
-
-        ``is_known``: the schema has not changed since this was called before.
-        """
+    def see_schema(self, connection: apsw.Connection) -> None:
+        """Know the schema as the connection's transaction sees it."""
         was_on, self.on = self.on, False
         try:
-            if not is_known:
-                self._schema.look(connection)
-            if self._schema.asks_changes:
-                self.state.hand_over()
+            self.limits.see_schema(self._schema.look(connection))
         finally:
             self.on = was_on
+
+    def compiles_again(self) -> None:
+        """The statement is to be run once more, and may be compiled for that."""
+        self._writes = 0
+
+    def tell_triggers(self) -> None:
+        """See that triggers of the statement, which is to begin, find what changes() is to tell."""
+        if self._schema.asks_changes:
+            was_on, self.on = self.on, False
+            try:
+                self.state.hand_over()
+            finally:
+                self.on = was_on
 
     @classmethod
     def of(cls, connection: apsw.Connection) -> Guard:
@@ -281,7 +295,7 @@ class Guard:
         first: str | None,
         second: str | None,
         database: str | None,
-        _trigger: str | None,
+        source: str | None,
     ) -> int:
         """Return SQLite's OK or DENY; see sqlite3_set_authorizer for what the arguments say."""
         if not self.on:
@@ -292,7 +306,7 @@ class Guard:
         if refusal:
             self.refusal = refusal
             return apsw.SQLITE_DENY
-        self.touched.note(operation, first or "")
+        self.touched.note(operation, first or "", second or "", source)
         return apsw.SQLITE_OK
 
     def _judge(self, operation: int, first: str, second: str, database: str | None) -> str:
@@ -305,6 +319,10 @@ class Guard:
             return f"tables whose names begin with {OURS} are the server's"
         if operation == apsw.SQLITE_READ or operation == apsw.SQLITE_SELECT:
             return ""
+        if operation in _WRITES:
+            self._writes += 1
+            if self._writes > WRITES_MAX:
+                return "the statement involves too many triggers and foreign key actions"
         if operation == apsw.SQLITE_FUNCTION:
             return f"{second}() is not available" if second.lower() in _FUNCTIONS else ""
         if operation == apsw.SQLITE_PRAGMA:

@@ -1,19 +1,30 @@
-"""What keeps users' statements short on the connection of the event loop."""
+"""Time and size limits for SQL that runs inline on the event loop.
+
+A statement that these limits refuse runs on a thread instead, so they never change a result.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Final, NoReturn, Protocol
 
 import apsw
 
-from dqlite_py.sqlite.connection_state import ConnectionState, StateInForce
+from dqlite_py.sqlite import bounded_functions
+from dqlite_py.sqlite.connection_state import DATA_VERSION, ConnectionState, StateInForce
 
 STEPS: Final = 1000  # of SQLite's virtual machine, between looks at the clock
 LOOKS_MAX: Final = 11  # half a millisecond, unless a step takes long
 # What may be one step, however long it takes: to read a value, or to work on it.
 VALUE_BYTES: Final = 64 << 10
-PATTERN_BYTES: Final = 256
+PATTERN_BYTES: Final = 64
+INLINE_VALUES: Final = 128  # fetched before the size of the result is checked
+INLINE_BYTES: Final = 1 << 20  # of a result, as Python counts them
+_PROGRAM_STEPS_MAX: Final = 4000
+_WATCHDOG_CHECKS_MAX: Final = 2  # the first can come right after the statement has begun
+_REFUSED_FUNCTIONS: Final = ("json_patch", "jsonb_patch")
+# One step of a full-text or geometric query can take any time.
+_KEPT_MODULES: Final = (DATA_VERSION, "json_each", "json_tree")
 
 
 class Guarded(Protocol):
@@ -24,20 +35,32 @@ class Guarded(Protocol):
 
 
 class Haste:
-    """Of one connection, which refuses large values from now on."""
+    """Of one connection, which refuses large values, views and virtual tables from now on."""
 
-    def __init__(self, connection: apsw.Connection, guard: Guarded) -> None:
+    def __init__(
+        self,
+        connection: apsw.Connection,
+        guard: Guarded,
+        functions: bounded_functions.BoundedFunctions,
+    ) -> None:
         self._guard = guard
-        self._looks = 0
+        self._looks = self._watchdog_checks = 0
         self._is_late: Callable[[], bool] = bool
         self._held: ConnectionState | None = None
         connection.limit(apsw.SQLITE_LIMIT_LENGTH, VALUE_BYTES)
         connection.limit(apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, PATTERN_BYTES)
+        connection.limit(apsw.SQLITE_LIMIT_VDBE_OP, _PROGRAM_STEPS_MAX)
+        # A view can be redefined to expand exponentially after its query has proved to be short.
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)
+        connection.drop_modules(_KEPT_MODULES)
+        functions.install(bounded_functions.NAMES)
+        for name in _REFUSED_FUNCTIONS:
+            connection.create_scalar_function(name, _refuse, 2, flags=bounded_functions.FLAGS)
         connection.set_progress_handler(self._is_long, STEPS, id=Haste)
 
     def begin(self, state: ConnectionState, is_late: Callable[[], bool]) -> None:
         """A statement of a user with this ``state`` is to be run, until ``is_late`` tells so."""
-        self._looks, self._is_late = 0, is_late
+        self._looks, self._watchdog_checks, self._is_late = 0, 0, is_late
         if state is not self._held:
             self._guard.state.put(state)
             self._held = state
@@ -46,3 +69,16 @@ class Haste:
         """Answer SQLite, which asks every ``STEPS``; the first time perhaps sooner."""
         self._looks += 1
         return self._guard.on and (self._looks > LOOKS_MAX or self._is_late())
+
+    def is_overdue(self) -> bool:
+        """(watchdog) Return whether the statement has run for a whole period of the watchdog."""
+        self._watchdog_checks += 1
+        return self._watchdog_checks >= _WATCHDOG_CHECKS_MAX
+
+    def page_faults(self) -> int:
+        """(watchdog) Return 0: the statement ends before it can take much memory."""
+        return 0
+
+
+def _refuse(*_values: object) -> NoReturn:
+    raise apsw.SQLError("not on this connection")

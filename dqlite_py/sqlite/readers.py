@@ -16,6 +16,7 @@ import apsw
 from dqlite_py.errors import InvariantBroken, ReadInterrupted, TooManyRequests
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.connections import translate
+from dqlite_py.sqlite.supervisor import roll_back
 
 T = TypeVar("T")
 
@@ -230,5 +231,4 @@ def _in_transaction(
         first_step()
         return query(connection)
     finally:
-        if connection.in_transaction:
-            connection.execute("ROLLBACK")
+        roll_back(connection)

@@ -281,8 +281,8 @@ class Schema:
         self.has_virtual = False  # tables, which read and write others by themselves
         self.asks_changes = False  # within a trigger, perhaps
 
-    def look(self, session: Connection) -> None:
-        """Know the schema as the session's transaction sees it."""
+    def look(self, session: Connection) -> int:
+        """Know the schema as the session's transaction sees it; return its token."""
         token = self._schema_token()
         if token != self._token:
             self._token = None  # an error below must not leave a half-built cache valid
@@ -292,6 +292,7 @@ class Schema:
                 () if is_stamped(session) else (one.root_page for one in doubtful(session))
             )
             self._token = token
+        return token
 
     def needs_leader(self, session: Connection, sql: str, parameters: Any) -> bool:
         """Tell whether a statement uses an index that another version of SQLite has filled."""

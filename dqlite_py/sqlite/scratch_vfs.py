@@ -46,9 +46,9 @@ class ScratchVFS(apsw.VFS):
         files = self._files
         if name is None:
             temporary = f"temporary-{next(_serial)}"
-            return _File(files.create(temporary), lambda: files.remove(temporary))
+            return UnlockedFile(files.create(temporary), lambda: files.remove(temporary))
         path = name if isinstance(name, str) else name.filename()
-        return _File(files.open(path) if files.exists(path) else files.create(path), None)
+        return UnlockedFile(files.open(path) if files.exists(path) else files.create(path), None)
 
     def xFullPathname(self, name: str) -> str:  # noqa: N802
         """Return the name unchanged: all files are in one directory."""
@@ -64,7 +64,7 @@ class ScratchVFS(apsw.VFS):
             self._files.remove(filename)
 
 
-class _File:
+class UnlockedFile:
     """SQLite's file interface over a ``DiskFile``."""
 
     def __init__(self, file: DiskFile, on_close: Callable[[], None] | None) -> None:
@@ -74,6 +74,7 @@ class _File:
         self.xTruncate, self.xFileSize = file.truncate, file.size
 
     def xClose(self) -> None:  # noqa: N802
+        """Close the file."""
         self._file.close()
         if self._on_close is not None:
             self._on_close()
@@ -87,13 +88,17 @@ class _File:
     xUnlock = xLock  # noqa: N815
 
     def xCheckReservedLock(self) -> bool:  # noqa: N802
+        """Return False: there are no locks."""
         return False
 
     def xFileControl(self, op: int, pointer: int) -> bool:  # noqa: ARG002, N802
+        """Return False: no file control is supported."""
         return False
 
     def xSectorSize(self) -> int:  # noqa: N802
+        """Return the smallest sector size."""
         return 512
 
     def xDeviceCharacteristics(self) -> int:  # noqa: N802
+        """Promise nothing about the device."""
         return 0

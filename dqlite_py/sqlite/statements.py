@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import field
 from itertools import chain, islice
@@ -25,7 +25,10 @@ from dqlite_py.sqlite.guard import (
     as_meant_here,
     without_ours,
 )
-from dqlite_py.sqlite.haste import Haste
+from dqlite_py.sqlite.haste import INLINE_BYTES, INLINE_VALUES, Haste
+from dqlite_py.sqlite.nesting import is_too_deep
+from dqlite_py.sqlite.parameters import Positional
+from dqlite_py.sqlite.supervisor import SUPERVISOR, Deadline, Execution, StopReason
 from dqlite_py.sqlite.touched import NONE, Tables, Touched
 
 Value: TypeAlias = int | float | str | bytes | None
@@ -43,8 +46,6 @@ MISUSE: Final = apsw.SQLITE_MISUSE
 INTERRUPTED: Final = apsw.SQLITE_INTERRUPT
 NO_MEMORY: Final = apsw.SQLITE_NOMEM
 ENDED: Final = apsw.SQLITE_ABORT_ROLLBACK
-# By so much SQLite's memory in this process may grow during a request: a sort must not take etcd's
-# side along.
 MEMORY_BYTES_MAX = 256 << 20
 # Statements that say how many rows they changed.
 _COUNTED: Final = re.compile(
@@ -58,8 +59,13 @@ _VACUUM_INTO: Final = (
     "a connection, writes one where you are"
 )
 _SIZED: Final = (str, bytes)
-_REFUSALS: Final = (apsw.Error, ValueError, KeyError, MemoryError, OverflowError)
+_REFUSALS: Final = (apsw.Error, ValueError, KeyError, MemoryError, OverflowError, RecursionError)
 _DROPS: Final = re.compile(rf"{BLANK}drop\s+table\b", re.IGNORECASE | re.DOTALL)
+_DROPS_ANY: Final = re.compile(rf"{BLANK}drop\b", re.IGNORECASE | re.DOTALL)
+_STATEMENT_TOO_DEEP: Final = "the subqueries of the statement are nested too deeply: split it"
+_SCHEMA_TOO_DEEP: Final = (
+    "the views, triggers or generated columns of the schema are nested too deeply: drop some"
+)
 _DEFERS: Final = "defer_foreign_keys"
 _SHADOW: Final = """SELECT 1 FROM pragma_table_list
     WHERE schema = 'main' AND type = 'shadow' AND name = ? COLLATE NOCASE"""
@@ -119,6 +125,7 @@ class Statements:
         shows_rows: bool = True,
         state: ConnectionState | None = None,
         may_write: bool = False,
+        deadline: Deadline | None = None,
     ) -> None:
         """``connection`` is a session of a ``Database``; ``is_late`` tells whether time is over.
 
@@ -127,6 +134,8 @@ class Statements:
 
         ``state`` is what the user's connection has; without it the one before stays in force. With
         ``may_write`` changes are written down if the database has a log of them.
+
+        SQLite calls ``is_late`` between steps, and the watchdog's thread checks ``deadline``.
         """
         assert isinstance(connection, apsw.Connection)
         self._connection = connection
@@ -144,10 +153,15 @@ class Statements:
         self._number = 0
         self._questions = 0  # of the guard, when the statement began
         self._ahead = 0  # characters of ours before a statement
-        self._late = self._greedy = self._defers_keys = False
+        self._late = self._defers_keys = False
         self._knows_schema = False  # the guard does, as it is now
         self._inside = self._between_runs = False  # the savepoint of a run
-        self._most_bytes = apsw.memory_used() + MEMORY_BYTES_MAX
+        self._deadline = deadline
+        # Of the running or the last statement:
+        self._execution: Execution | None = None
+        self._positional: Positional | None = None
+        self._schema_bytes: int | None = None  # before it, if it changes the schema
+        self._has_large_constants = False
         self.failed_halfway = False  # the last statement: rows that it has changed stay so
 
     def run(
@@ -191,33 +205,19 @@ class Statements:
     def _run(self, sql: str, runs: Sequence[Parameters], take: Take | None) -> Result:
         connection, guard, result = self._connection, self._guard, Result()
         counts = _COUNTED.match(sql) is not None
-        start = guard.state.total_changes()
+        start, questions = guard.state.total_changes(), guard.questions
         connection.set_progress_handler(self._stops, _LOOK_STEPS, id=self)
         guard.stops = self._stops
-        guard.begin(sql, runs[0] if runs else ())
         cursor = connection.cursor()
-        cursor.exec_trace = self._examines(result)
+        self._execution = self._positional = self._schema_bytes = None
+        start_bytes = apsw.memory_used()
         try:
-            for parameters in runs or [()]:
-                found = cursor.execute(sql, parameters or None, prepare_flags=USERS)
-                if result.columns and guard.questions != self._questions:
-                    result.columns = self._columns_now(sql, parameters)
-                    self._questions = guard.questions
-                if take is None:
-                    for row in found:
-                        self._weigh(row)
-                        result.rows.append(row)
-                else:
-                    take(result.columns, found)
-                if counts and result.writes:
-                    self._count(result)
-                if self._goes_on:  # each is as a transaction of its own
-                    self._require_keys()
-                if self._inside:
-                    self._leave()  # virtual tables write their rows then, which SQLite counts
-                else:
-                    cursor.exec_trace = None  # the next run is of the same statement
+            self._positional = Positional.of(sql)
+            if self._positional is not None:
+                sql, runs = self._positional.sql, self._by_position(self._positional, runs)
+            self._execute(cursor, sql, runs, take, result, counts=counts)
         except BaseException as error:
+            guard.limits.end()
             if counts and result.writes:
                 self._count_failed(start)
             self._undo(cursor, error)
@@ -230,6 +230,8 @@ class Statements:
         finally:
             guard.end()
             connection.set_progress_handler(None, id=self)
+            guard.limits.end()
+            guard.limits.trim_caches(start_bytes if guard.questions != questions else None)
         if result.writes:
             result.tables = self.touched().writes
             self._is_plain = result.tables is not None and self._is_plain is not False
@@ -238,9 +240,114 @@ class Statements:
         self._number += 1
         return result
 
+    def _by_position(self, positional: Positional, runs: Sequence[Parameters]) -> list[Parameters]:
+        try:
+            return [positional.values(parameters) for parameters in runs or [()]]
+        except ValueError as error:
+            raise self._error(apsw.SQLITE_RANGE, f"parameters do not fit: {error}") from error
+
+    def _execute(
+        self,
+        cursor: apsw.Cursor,
+        sql: str,
+        runs: Sequence[Parameters],
+        take: Take | None,
+        result: Result,
+        *,
+        counts: bool,
+    ) -> None:
+        """Compile the statement under its limits, and run it for each set of parameters."""
+        guard = self._guard
+        self._admit(sql)
+        guard.begin(sql, runs[0] if runs else ())
+        can_cache = guard.limits.begin(sql, runs, guard.touched, self._deadline)
+        self._execution = guard.limits.execution
+        cursor.exec_trace = self._examines(result, runs)
+        for parameters in runs or [()]:
+            guard.compiles_again()
+            rows = cursor.execute(sql, parameters or None, prepare_flags=USERS, can_cache=can_cache)
+            if result.columns and guard.questions != self._questions:
+                result.columns = self._columns_now(sql, parameters)
+                self._questions = guard.questions
+            if take is None:
+                for row in rows:
+                    self._weigh(row)
+                    result.rows.append(row)
+            else:
+                take(result.columns, self._within_row_limit(rows))
+            if counts and result.writes:
+                self._count(result)
+            if self._schema_bytes is not None:
+                self._require_small_schema(self._schema_bytes)
+            if self._goes_on:  # each is as a transaction of its own
+                self._require_keys()
+            if self._inside:
+                self._leave()  # virtual tables write their rows then, which SQLite counts
+            else:
+                cursor.exec_trace = None  # the next run is of the same statement
+
+    def _admit(self, sql: str) -> None:
+        """Raise StatementError if the statement must not even be compiled."""
+        if SUPERVISOR.preempts:
+            raise self._out_of_memory()
+        if not self._knows_schema:
+            self._guard.see_schema(self._connection)
+            self._knows_schema = True
+        if is_too_deep(sql):
+            raise self._error(apsw.SQLITE_TOOBIG, _STATEMENT_TOO_DEEP)
+        if self._guard.limits.is_schema_too_deep and not _DROPS_ANY.match(sql):
+            raise self._error(apsw.SQLITE_TOOBIG, _SCHEMA_TOO_DEEP)
+
+    def _within_row_limit(self, rows: Iterable[Row]) -> Iterator[Row]:
+        """Yield the rows; raise StatementError before one that is too large to be encoded."""
+        row_bytes_max, heap_bytes = SUPERVISOR.row_bytes_max, apsw.memory_used
+        # While a row is current, its values are in SQLite's heap, except for constants.
+        small_heap_bytes = 0 if self._has_large_constants else row_bytes_max
+        for row in rows:
+            if heap_bytes() > small_heap_bytes and _row_bytes(row) > row_bytes_max:
+                del row  # the traceback would keep it
+                raise self._row_too_large()
+            yield row
+            del row  # so that two large rows are never in memory together
+
+    def _row_too_large(self) -> StatementError:
+        message = (
+            f"a row of the result can exceed {SUPERVISOR.row_bytes_max >> 20} MiB: select fewer "
+            "columns, or read large values in parts with substr()"
+        )
+        return self._error(apsw.SQLITE_TOOBIG, message)
+
+    def _require_narrow_rows(self, sql: str, runs: Sequence[Parameters], columns: int) -> None:
+        """Refuse a query that could return one large constant in each of many columns."""
+        column_bytes = SUPERVISOR.row_bytes_max // columns
+        constant_bytes = self._guard.limits.constant_bytes(sql, runs, column_bytes)
+        self._has_large_constants = constant_bytes > column_bytes
+        if constant_bytes * columns > SUPERVISOR.budget_bytes:
+            raise self._row_too_large()
+
+    def _require_small_schema(self, before_bytes: int) -> None:
+        """Refuse a statement that has made the schema too large or too deep."""
+        self._guard.limits.lift()
+        bytes_max = SUPERVISOR.schema_bytes_max
+        if self._guard.limits.schema_bytes() > max(bytes_max, before_bytes):
+            message = (
+                f"the schema would take more than {bytes_max >> 20} MiB of memory: drop tables, "
+                "views or triggers, or raise --sql-memory-limit"
+            )
+            raise self._error(apsw.SQLITE_TOOBIG, message)
+        self._guard.see_schema(self._connection)
+        if self._guard.limits.is_schema_too_deep:
+            raise self._error(apsw.SQLITE_TOOBIG, _SCHEMA_TOO_DEEP)
+
     def _columns_now(self, sql: str, parameters: Parameters) -> list[tuple[str, str]]:
         qualified = self._guard.state.qualify_columns
-        return named(described(self._connection, sql, parameters, USERS, qualified=qualified))
+        return self._named(described(self._connection, sql, parameters, USERS, qualified=qualified))
+
+    def _named(self, description: Any) -> list[tuple[str, str]]:
+        columns = named(description)
+        if self._positional is None:
+            return columns
+        return [(self._positional.original(name), declared) for name, declared in columns]
 
     def _count(self, result: Result) -> None:
         result.changes = self._connection.changes()
@@ -334,7 +441,9 @@ class Statements:
         if self._defers_keys:
             self._connection.execute("PRAGMA defer_foreign_keys=0")
 
-    def _examines(self, result: Result) -> Callable[[apsw.Cursor, str, Any], bool]:
+    def _examines(
+        self, result: Result, runs: Sequence[Parameters]
+    ) -> Callable[[apsw.Cursor, str, Any], bool]:
         """Return what sees to it that there is one statement, and describes it in ``result``.
 
         In an interactive transaction each run that writes gets a savepoint, to be undone alone.
@@ -349,6 +458,7 @@ class Statements:
                 raise self._error(apsw.SQLITE_MISUSE, _SEVERAL)
             found, self._between_runs = True, False
             self._questions = self._guard.questions
+            self._guard.compiles_again()
             # It may have been compiled for a transaction, and SQLite ask no more.
             if self._guard.touched.is_savepoint and not self._guard.savepoints:
                 raise self._error(apsw.SQLITE_AUTH, NO_SAVEPOINTS)
@@ -359,13 +469,17 @@ class Statements:
                 self._inside = True
             result.writes |= not cursor.is_readonly
             if not cursor.is_readonly:
-                self._guard.tell_triggers(self._connection, is_known=self._knows_schema)
-                self._knows_schema = True
+                self._guard.tell_triggers()
+            if self._guard.touched.changes_schema:
+                self._schema_bytes = self._guard.limits.schema_bytes()
+            self._guard.limits.restrict(self._guard.touched)
             if not _COUNTED.match(sql):  # others may change it, and nobody else does meanwhile
                 self._knows_schema = False
             if cursor.description:
                 qualified = self._guard.state.qualify_columns
-                result.columns = named(description_of(cursor, qualified=qualified))
+                result.columns = self._named(description_of(cursor, qualified=qualified))
+                if cursor.is_readonly:  # the rows of RETURNING are copied within SQLite
+                    self._require_narrow_rows(sql, runs, len(result.columns))
             return True
 
         return begins
@@ -404,10 +518,7 @@ class Statements:
             self._leave()
 
     def _weigh(self, row: Row) -> None:
-        room_bytes = self.room_bytes - 16
-        for value in row:
-            room_bytes -= len(value) if isinstance(value, _SIZED) else 8
-        self.room_bytes = room_bytes
+        self.room_bytes -= _row_bytes(row)
         if self.room_bytes < 0:
             raise self.too_large()
 
@@ -417,8 +528,19 @@ class Statements:
 
     def _stops(self) -> bool:
         self._late = self._late or self._is_late()
-        self._greedy = self._greedy or apsw.memory_used() > self._most_bytes
-        return self._late or self._greedy
+        execution = self._execution
+        if execution is None:
+            return self._late
+        if not SUPERVISOR.is_watched and SUPERVISOR.exceeds_budget(execution):
+            execution.stop_reason = StopReason.MEMORY
+        return self._late or execution.stop_reason is not None
+
+    def _out_of_memory(self) -> StatementError:
+        message = (
+            "the statement needs too much memory: all SQL statements on this server share "
+            f"{SUPERVISOR.budget_bytes >> 20} MiB (--sql-memory-limit)"
+        )
+        return self._error(apsw.SQLITE_NOMEM, message)
 
     def _error(self, code: int, message: str, at: int = -1) -> StatementError:
         return StatementError(code=code, message=message, statement=self._number, offset=at)
@@ -431,27 +553,37 @@ class Statements:
         if isinstance(error, KeyError):
             why = f"parameters do not fit: there is no value for :{error.args[0]}"
             return self._error(apsw.SQLITE_RANGE, why)
-        if isinstance(error, MemoryError | apsw.NoMemError):
-            return self._error(apsw.SQLITE_NOMEM, "out of memory")
+        # The lowered limits of a stopped statement can show as any error.
+        reason = None if self._execution is None else self._execution.stop_reason
+        if reason is StopReason.MEMORY or isinstance(error, MemoryError | apsw.NoMemError):
+            return self._out_of_memory()
+        if reason is StopReason.TIME or (self._late and isinstance(error, apsw.InterruptError)):
+            return self._error(apsw.SQLITE_INTERRUPT, "interrupted: the statement took too long")
         if not isinstance(error, apsw.Error):  # a NUL in the text, or a text that is not UTF-8
             return self._error(apsw.SQLITE_MISUSE, str(error))
-        if isinstance(error, apsw.InterruptError):
-            if self._greedy:
-                return self._error(apsw.SQLITE_NOMEM, "the statement needs too much memory")
-            if not self._late:
-                return error
-            return self._error(apsw.SQLITE_INTERRUPT, "interrupted: the statement took too long")
+        return self._sqlite_refusal(sql, error) if is_the_statements(error) else error
+
+    def _sqlite_refusal(self, sql: str, error: apsw.Error) -> StatementError:
+        """Return SQLite's error in terms of the text that the user has sent."""
         code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
         at: int = getattr(error, "error_offset", -1)
-        if not is_the_statements(error):
-            return error
+        original = str if self._positional is None else self._positional.original
         if at > 0:  # SQLite counts bytes
-            at = max(-1, len(sql.encode()[:at].decode(errors="ignore")) - self._ahead)
+            at = max(-1, len(original(sql.encode()[:at].decode(errors="ignore"))) - self._ahead)
+        if isinstance(error, apsw.TooBigError):
+            return self._error(apsw.SQLITE_TOOBIG, self._guard.limits.allowance.explain(str(error)))
         if isinstance(error, apsw.AuthError):
             return self._error(code, self._guard.refusal or str(error), at)
         if _VACUUMS.match(sql) and "within a transaction" in str(error):  # as if another way worked
             return self._error(code, _VACUUM_INTO, at)
-        return self._error(code, str(error), at)
+        return self._error(code, self._guard.limits.allowance.explain(original(str(error))), at)
+
+
+def _row_bytes(row: Row) -> int:
+    size_bytes = 16
+    for value in row:
+        size_bytes += len(value) if isinstance(value, _SIZED) else 8
+    return size_bytes
 
 
 def is_the_statements(error: apsw.Error) -> bool:
@@ -512,36 +644,55 @@ def look(
     """
     assert isinstance(connection, apsw.Connection)
     guard = Guard.of(connection)
-    only = _Only(guard)
     if is_late is None:
         guard.state.put(state)
-    else:
-        guard.haste = guard.haste or Haste(connection, guard)
-        guard.haste.begin(state, is_late)
+        return _look(connection, guard, sql, parameters, None)
+    guard.haste = guard.haste or Haste(connection, guard, guard.limits.functions)
+    guard.haste.begin(state, is_late)
+    execution = SUPERVISOR.start(connection, guard.haste)
+    try:
+        return _look(connection, guard, sql, parameters, execution)
+    finally:
+        SUPERVISOR.finish(execution)
+        guard.limits.functions.end_statement()
+        guard.limits.trim_caches(None)
+
+
+def _look(
+    connection: apsw.Connection,
+    guard: Guard,
+    sql: str,
+    parameters: Parameters,
+    inline: Execution | None,
+) -> Found | None:
+    only = _Only(guard)
     cursor = connection.cursor()
     cursor.exec_trace = only
     meant = without_ours(sql)
-    see_schema_for(connection, meant)
-    guard.begin(meant, parameters)
     try:
+        see_schema_for(connection, meant)
+        guard.begin(meant, parameters)
         cursor.execute(meant, parameters or None, prepare_flags=USERS)
-        rows: list[Row] | None = list(islice(cursor, _PIECE_ROWS))
+        if inline is None:
+            rows = _fetch(cursor, _PIECE_ROWS, ROOM_BYTES)
+        else:
+            chunk_rows = INLINE_VALUES // len(only.columns or " ")
+            rows = _fetch(cursor, chunk_rows, INLINE_BYTES) if chunk_rows else None
         if guard.questions != only.questions:
             only.columns = described(connection, meant, parameters, USERS)
-        if guard.settled(connection).needs_leader:
+        if rows is None or guard.settled(connection).needs_leader:
             cursor.close(True)
             return None
-        if rows is not None and len(rows) == _PIECE_ROWS:
-            rows = _with_rest(cursor, rows)
     except BaseException as error:
         cursor.close(True)  # or the traceback would keep the read transaction open
-        is_foreign = isinstance(error, apsw.Error) and not is_the_statements(error)
+        was_stopped = inline is not None and inline.stop_reason is not None
+        is_foreign = isinstance(error, apsw.Error) and not (was_stopped or is_the_statements(error))
         if is_foreign or not isinstance(error, (*_REFUSALS, TypeError)):
             raise
         return None
     finally:
         guard.on = False
-    return None if rows is None else Found(only.columns or (), rows, guard.touched.reads)
+    return Found(only.columns or (), rows, guard.touched.reads)
 
 
 def refusal(
@@ -551,9 +702,7 @@ def refusal(
     asked = Statements(connection, is_late=bool, result_bytes_max=0, state=state)
 
     def weigh(_columns: object, rows: Iterable[Row]) -> None:  # as ``look`` does
-        assert isinstance(rows, apsw.Cursor)
-        piece = list(islice(rows, _PIECE_ROWS))
-        if len(piece) == _PIECE_ROWS and _with_rest(rows, piece) is None:
+        if _fetch(iter(rows), _PIECE_ROWS, ROOM_BYTES) is None:
             raise asked.too_large()
 
     try:
@@ -563,16 +712,17 @@ def refusal(
     return None
 
 
-def _with_rest(cursor: apsw.Cursor, rows: list[Row]) -> list[Row] | None:
-    """Return the rows with all that follow, None if they are too many."""
-    piece, room_bytes = rows, ROOM_BYTES
-    while piece:
-        room_bytes -= sum(map(getsizeof, chain(piece, chain.from_iterable(piece))))
+def _fetch(cursor: Iterator[Row], chunk_rows: int, room_bytes: int) -> list[Row] | None:
+    """Return all rows, or None if they fill a chunk and take more than ``room_bytes``."""
+    rows = chunk = list(islice(cursor, chunk_rows))
+    if len(rows) < chunk_rows:
+        return rows
+    while chunk:
+        room_bytes -= sum(map(getsizeof, chain(chunk, chain.from_iterable(chunk))))
         if room_bytes < 0:
-            cursor.close(True)
             return None
-        piece = list(islice(cursor, _PIECE_ROWS))
-        rows += piece
+        chunk = list(islice(cursor, chunk_rows))
+        rows += chunk
     return rows
 
 

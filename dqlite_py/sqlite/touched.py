@@ -11,6 +11,8 @@ from typing import Final, TypeAlias
 
 import apsw
 
+from dqlite_py.sqlite.costs import CostlyCalls
+
 Tables: TypeAlias = frozenset[str] | None
 """Names in small letters; None for all there are."""
 
@@ -24,6 +26,15 @@ _NOTHING: Final = (
     apsw.SQLITE_FUNCTION,
     apsw.SQLITE_RECURSIVE,
 )
+_TABLE_IS_SECOND: Final = (apsw.SQLITE_ALTER_TABLE, apsw.SQLITE_CREATE_INDEX)
+_GROWS_SCHEMA: Final = (
+    *_TABLE_IS_SECOND,
+    apsw.SQLITE_CREATE_TABLE,
+    apsw.SQLITE_CREATE_TRIGGER,
+    apsw.SQLITE_CREATE_VIEW,
+    apsw.SQLITE_CREATE_VTABLE,
+)
+_CHECKS: Final = ("integrity_check", "quick_check", "foreign_key_check")  # pragmas, or their tables
 _OF_SCHEMA: Final = (  # pragmas that tell of nothing else
     *("foreign_key_list", "index_info", "index_list", "index_xinfo"),
     *("table_info", "table_list", "table_xinfo"),
@@ -45,7 +56,20 @@ def overlap(first: Tables, second: Tables) -> bool:
 class Touched:
     """The tables of one statement, as long as SQLite does not compile it anew."""
 
-    __slots__ = ("_asked", "is_savepoint", "is_settled", "needs_leader", "reads", "writes")
+    __slots__ = (
+        "_asked",
+        "changes_schema",
+        "costly_calls",
+        "evaluates_any_table",
+        "is_analyzed",
+        "is_savepoint",
+        "is_settled",
+        "names",
+        "needs_leader",
+        "reads",
+        "schema_token",
+        "writes",
+    )
 
     def __init__(self) -> None:
         self.reads: Tables = NONE
@@ -53,11 +77,25 @@ class Touched:
         self.needs_leader = False  # it uses an index that another version of SQLite has filled
         self._asked = self.is_settled = False
         self.is_savepoint = False  # it sets one, or ends one
+        self.changes_schema = False
+        # For ``connection_limits``: what decides the limits of the statement.
+        self.names: set[str] = set()  # of tables, views and triggers, in small letters
+        self.evaluates_any_table = False  # it may compute indexes or columns of unnamed tables
+        self.costly_calls: CostlyCalls | None = None
+        self.is_analyzed = False  # ``costly_calls`` is known
+        self.schema_token: int | None = None  # of the schema for which ``names`` is complete
 
-    def note(self, operation: int, first: str) -> None:
+    def note(self, operation: int, first: str, second: str = "", source: str | None = None) -> None:
         """Take note of what the authorizer is asked; see sqlite3_set_authorizer."""
         self._asked, self.is_settled = True, False
         name = first.lower()
+        self.names.add(second.lower() if operation in _TABLE_IS_SECOND else name)
+        if source:
+            self.names.add(source.lower())
+        if operation in _GROWS_SCHEMA:
+            self.changes_schema = True
+        elif operation == apsw.SQLITE_REINDEX or name.endswith(_CHECKS):
+            self.evaluates_any_table = True
         if operation == apsw.SQLITE_READ:
             self.reads = joined(self.reads, _read(name))
         elif operation in _WRITES:

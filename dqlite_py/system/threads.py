@@ -19,7 +19,19 @@ _Job = tuple["asyncio.Future[Any]", Callable[[], Any]]
 MAX_QUEUED_JOBS = 10_000
 """Jobs one worker holds at most; callers bound themselves far below, this catches a mistake."""
 
+STACK_BYTES = 16 << 20
+"""Address space for a thread's stack; ``sqlite.nesting`` keeps SQLite's recursion within it."""
+
 _ENDED_POLL_S = 0.002
+
+
+def _start(thread: threading.Thread) -> None:
+    """Start a thread with a stack of ``STACK_BYTES``, whatever the default of the process is."""
+    before_bytes = threading.stack_size(STACK_BYTES)
+    try:
+        thread.start()
+    finally:
+        threading.stack_size(before_bytes)
 
 
 class _Outbox:
@@ -91,7 +103,7 @@ class ThreadWorker:
             raise TooManyRequests
         if self._thread is None:
             self._thread = threading.Thread(target=self._serve, name=self._name, daemon=False)
-            self._thread.start()
+            _start(self._thread)
         future: asyncio.Future[T] = self._loop.create_future()
         self._unsettled += 1
         self._jobs.put((future, job))

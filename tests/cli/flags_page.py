@@ -17,7 +17,7 @@ OWN = (
     *("cluster-reset-restore-path", "cluster-reset-ignore"),
     *("restore-until", "restore-revision", "restore-timeline", "restore-identity"),
     *("restore", "bump-revision", "mark-compacted"),
-    *("sql-statement-timeout", "sql-query-timeout", "sql-idle-timeout"),
+    *("sql-statement-timeout", "sql-query-timeout", "sql-idle-timeout", "sql-memory-limit"),
     *("snapshot-schedule", "snapshot-retention", "snapshot-dir", "snapshot-changes"),
     "downgrade-window",
 )

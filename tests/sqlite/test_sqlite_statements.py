@@ -15,11 +15,11 @@ import apsw
 import pytest
 
 from dqlite_py.errors import CopyRefused, ReadInterrupted
-from dqlite_py.sqlite import statements
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.guard import OURS, as_meant_here, without_ours
 from dqlite_py.sqlite.statements import Result, StatementError, Statements, look
+from dqlite_py.sqlite.supervisor import SUPERVISOR
 from dqlite_py.vfs import wal
 from tests.kit.replicated import create, execute, image
 
@@ -306,14 +306,13 @@ def test_rows_are_given_as_they_are_found(database: Database) -> None:
 
 
 def test_a_look_that_is_to_be_short_ends_soon_and_knows_the_connection(database: Database) -> None:
-    attempt(database, "CREATE VIEW last AS SELECT last_insert_rowid() AS id, changes() AS changed")
     state = ConnectionState(last_insert_rowid=7, changes=2)
 
     def looked(session: Any, sql: str, *more: Any) -> Any:
         found = look(session, sql, (), *more, is_late=lambda: False)
         return found and found.rows
 
-    last = "SELECT * FROM last"
+    last = "SELECT last_insert_rowid(), changes()"
     assert database.read(lambda session: looked(session, last, state)) == [(7, 2)]
     assert database.read(lambda session: looked(session, last)) == [(0, 0)], "another's connection"
     long = f"SELECT count(*) FROM {MANY_ROWS.format(10**6)}"
@@ -345,7 +344,7 @@ MANY_ROWS = (
 def test_a_statement_that_takes_more_than_its_member_can_spare_ends(
     database: Database, monkeypatch: pytest.MonkeyPatch, sql: str, name: str, why: str
 ) -> None:
-    monkeypatch.setattr(statements, "MEMORY_BYTES_MAX", 30 << 20)
+    monkeypatch.setattr(SUPERVISOR, "budget_bytes", 30 << 20)
     monkeypatch.setattr(wal, "TEMPORARY_BYTES_MAX", 30 << 20)
     assert len(attempt(database, sql.format(MANY_ROWS.format(1000)))[0].rows) == 1
     with pytest.raises(StatementError, match=why) as refused:

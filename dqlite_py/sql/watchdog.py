@@ -1,0 +1,119 @@
+"""A thread that stops user statements which exceed their time or the memory budget.
+
+SQLite's progress handler runs on the statement's own thread, and only after many steps. Steps can
+be slow, and compilation has none, so the limits are also enforced from outside.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from dqlite_py.sqlite.supervisor import DEFAULT_BUDGET_BYTES, SUPERVISOR, Execution, StopReason
+from dqlite_py.system.memory import available_bytes
+
+PERIOD_S: Final = 0.01
+_IDLE_PERIODS: Final = 100  # without a statement, after which the thread sleeps until the next one
+_VICTIM_PERIODS: Final = 10  # for a stopped statement to free its memory, before another is chosen
+_BUDGET_SHARE: Final = 8  # a row is copied several times, and Python may need 4 bytes a character
+_BUDGET_BYTES_MIN: Final = 16 << 20
+
+
+def default_budget_bytes() -> int:
+    """Return the memory budget for SQL statements that fits this machine or container."""
+    share_bytes = available_bytes() // _BUDGET_SHARE
+    return max(_BUDGET_BYTES_MIN, min(DEFAULT_BUDGET_BYTES, share_bytes))
+
+
+class Watchdog:
+    """Checks the running statements of the whole process once in each period."""
+
+    def __init__(self) -> None:
+        self._wake = threading.Event()
+        self._is_closed = False
+        self._faults_before: dict[Execution, int] = {}  # when the heap first came under pressure
+        self._victim: Execution | None = None
+        self._victim_periods = 0
+        self._thread = threading.Thread(target=self._run, name="sql-watchdog", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """End the thread."""
+        self._is_closed = True
+        self._wake.set()
+        self._thread.join()
+
+    def _run(self) -> None:
+        idle_periods = _IDLE_PERIODS
+        while not self._is_closed:
+            if idle_periods >= _IDLE_PERIODS:
+                SUPERVISOR.wake_watchdog = self._wake.set
+                self._wake.wait(PERIOD_S if SUPERVISOR.running else None)
+                SUPERVISOR.wake_watchdog, idle_periods = None, 0
+            else:
+                self._wake.wait(PERIOD_S)
+            self._wake.clear()
+            running = list(SUPERVISOR.running)
+            idle_periods = 0 if running else idle_periods + 1
+            self._check_time(running)
+            self._check_memory(running)
+
+    def _check_time(self, running: list[Execution]) -> None:
+        for execution in running:
+            if SUPERVISOR.preempts:
+                execution.stop(StopReason.MEMORY)
+            elif execution.stop_reason or (execution.deadline and execution.deadline.is_overdue()):
+                execution.stop(StopReason.TIME)  # an earlier reason stays
+
+    def _check_memory(self, running: list[Execution]) -> None:
+        """Stop the statement that has most likely filled the heap.
+
+        SQLite does not say whose memory it is. The thread that allocates new memory is the one that
+        takes the page faults for it.
+        """
+        SUPERVISOR.apply_hard_limit()
+        if not any(map(SUPERVISOR.has_grown, running)):
+            self._faults_before, self._victim = {}, None
+            return
+        faults = {one: one.deadline.page_faults() if one.deadline else 0 for one in running}
+        before = self._faults_before = {
+            one: self._faults_before.get(one, count) for one, count in faults.items()
+        }
+        self._victim_periods += 1
+        if self._victim in faults and self._victim_periods < _VICTIM_PERIODS:
+            return
+        suspects = [e for e in running if e.stop_reason is None and SUPERVISOR.exceeds_budget(e)]
+        if suspects:
+            self._victim = max(suspects, key=lambda one: faults[one] - before[one])
+            self._victim_periods = 0
+            self._victim.stop(StopReason.MEMORY)
+
+
+_owners: list[Watchdog] = []  # the one watchdog, once for each server in this process
+_owners_lock = threading.Lock()
+
+
+@contextmanager
+def watching(budget_bytes: int, *, owns_process: bool) -> Iterator[None]:
+    """Supervise user statements while a server runs; ``budget_bytes`` is 0 for the default.
+
+    A server inside another program leaves SQLite's process-wide heap limit alone unless it is
+    given a budget. Several servers in one process share the settings of the first.
+    """
+    with _owners_lock:
+        if not _owners:
+            owns_heap = owns_process or budget_bytes > 0
+            SUPERVISOR.configure(budget_bytes or default_budget_bytes(), owns_heap=owns_heap)
+            SUPERVISOR.is_watched = True
+        _owners.append(_owners[0] if _owners else Watchdog())
+    try:
+        yield
+    finally:
+        with _owners_lock:
+            watchdog = _owners.pop()
+            if not _owners:
+                watchdog.close()
+                SUPERVISOR.is_watched = False
+                SUPERVISOR.configure(DEFAULT_BUDGET_BYTES, owns_heap=False)

@@ -1,0 +1,139 @@
+"""Replacements for the built-in functions that take quadratic time with a long second argument.
+
+A connection gets one only when a statement or its schema needs it (see ``costs``), and keeps it
+until it is closed, because SQLite cannot restore a built-in function. Plain texts and blobs are
+handled in Python in linear time. All other arguments go to SQLite's own function on a side
+connection if that is cheap, and are refused if it is not. So a result always equals SQLite's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import apsw
+
+from dqlite_py.sqlite.costs import value_size
+from dqlite_py.sqlite.functions import Caller
+
+# The largest product of the two sizes that SQLite's own function gets: about a second of work.
+_SEARCH_PRODUCT: Final = 1 << 34
+_SET_PRODUCT: Final = 1 << 29
+_INLINE_PRODUCT: Final = 1 << 20  # on the event loop, and for Python's str.strip
+_SMALL_CHARACTERS: Final = 1 << 20  # Python holds the GIL for a few milliseconds at most
+_CHUNK_CHARACTERS: Final = 1 << 16
+_ARGUMENTS: Final = {"instr": 2, "replace": 3, "trim": 2, "ltrim": 2, "rtrim": 2, "unhex": 2}
+NAMES: Final = frozenset(_ARGUMENTS)
+FLAGS: Final = apsw.SQLITE_INNOCUOUS | apsw.SQLITE_DETERMINISTIC  # as SQLite's own have
+
+
+class BoundedFunctions:
+    """The replacements on one connection."""
+
+    def __init__(self, connection: apsw.Connection, caller: Caller) -> None:
+        self._connection = connection
+        self._caller = caller
+        self._side: apsw.Connection | None = None
+        self.installed: frozenset[str] = frozenset()
+
+    def install(self, names: frozenset[str]) -> None:
+        """Replace these built-in functions. No statement may be running on the connection."""
+        for name in sorted(names - self.installed):
+            special: dict[str, Callable[..., Any]] = {
+                "instr": self._instr,
+                "replace": self._replace,
+                "unhex": self._unhex,
+            }
+            function = special.get(name) or partial(self._trim, name)
+            self._connection.create_scalar_function(name, function, _ARGUMENTS[name], flags=FLAGS)
+            self.installed |= {name}
+
+    def _instr(self, haystack: Any, needle: Any) -> Any:
+        if type(haystack) is type(needle) and isinstance(haystack, str | bytes):
+            if len(haystack) <= _SMALL_CHARACTERS:
+                return haystack.find(needle) + 1
+            if not self._is_cheap(haystack, needle, _SEARCH_PRODUCT):
+                self._check_stopped()
+                return haystack.find(needle) + 1
+        return self._native("instr", _SEARCH_PRODUCT, haystack, needle)
+
+    def _replace(self, text: Any, old: Any, new: Any) -> Any:
+        # SQLite takes a pattern that starts with NUL for an empty one.
+        is_plain = type(text) is type(old) is type(new) is str and old[:1] > "\0"
+        if is_plain and (
+            len(text) <= _SMALL_CHARACTERS or not self._is_cheap(text, old, _SEARCH_PRODUCT)
+        ):
+            if len(text) * len(new) > _SMALL_CHARACTERS:
+                self._check_stopped()
+                characters = len(text) + text.count(old) * (len(new) - len(old))
+                if characters > self._connection.limit(apsw.SQLITE_LIMIT_LENGTH):
+                    raise apsw.TooBigError("string or blob too big")
+                if characters > 2 * max(len(text), _SMALL_CHARACTERS):
+                    return self._native("replace", _SEARCH_PRODUCT, text, old, new)
+            return text.replace(old, new)
+        return self._native("replace", _SEARCH_PRODUCT, text, old, new)
+
+    def _trim(self, name: str, text: Any, characters: Any) -> Any:
+        if type(text) is not str or type(characters) is not str:
+            return self._native(name, _SET_PRODUCT, text, characters)
+        characters = characters.partition("\0")[0]
+        if len(text) * len(characters) <= _INLINE_PRODUCT:
+            text = text if name == "rtrim" else text.lstrip(characters)
+            return text if name == "ltrim" else text.rstrip(characters)
+        members = self._members(characters)
+        start, end = 0, len(text)
+        while name != "rtrim" and start < end and text[start] in members:
+            start += 1
+            if not start % _CHUNK_CHARACTERS:
+                self._check_stopped()
+        while name != "ltrim" and start < end and text[end - 1] in members:
+            end -= 1
+            if not end % _CHUNK_CHARACTERS:
+                self._check_stopped()
+        return text[start:end]
+
+    def _unhex(self, digits: Any, ignored: Any) -> Any:
+        if type(ignored) is str and len(ignored) > _CHUNK_CHARACTERS // 256:
+            ignored = "".join(sorted(self._members(ignored)))
+        return self._native("unhex", _SET_PRODUCT, digits, ignored)
+
+    def _members(self, characters: str) -> set[str]:
+        """Return the distinct characters of a text, letting other threads run in between."""
+        members: set[str] = set()
+        for start in range(0, len(characters), _CHUNK_CHARACTERS):
+            self._check_stopped()
+            members.update(characters[start : start + _CHUNK_CHARACTERS])
+            if len(members) > _CHUNK_CHARACTERS:
+                raise apsw.TooBigError(f"a set has more than {_CHUNK_CHARACTERS} characters")
+        return members
+
+    def _is_cheap(self, first: Any, second: Any, product_max: int) -> bool:
+        product_max = _INLINE_PRODUCT if self._caller.refuses_large else product_max
+        return value_size(first) * value_size(second) <= product_max
+
+    def _check_stopped(self) -> None:
+        if self._caller.refuses_large:  # the event loop would wait
+            raise apsw.SQLError("not on this connection")
+        if self._caller.stops():
+            raise apsw.InterruptError("interrupted")
+
+    def _native(self, name: str, product_max: int, *values: Any) -> Any:
+        """Return the result of SQLite's own function, which runs without the GIL."""
+        if values[0] is None or values[1] is None:
+            return None
+        if not self._is_cheap(values[0], values[1], product_max):
+            raise apsw.TooBigError(f"{name}(): its first two arguments are too large together")
+        if self._caller.stops():
+            raise apsw.InterruptError("interrupted")
+        if self._side is None:
+            self._side = apsw.Connection(":memory:")
+        self._side.limit(apsw.SQLITE_LIMIT_LENGTH, self._connection.limit(apsw.SQLITE_LIMIT_LENGTH))
+        call = f"SELECT {name}({', '.join('?' * len(values))})"
+        return self._side.execute(call, values).fetchall()[0][0]
+
+    def end_statement(self) -> None:
+        """Close the side connection, if the statement has needed it."""
+        if self._side is not None:
+            self._side.close(True)
+            self._side = None

@@ -1,0 +1,311 @@
+"""Static bounds for the built-in functions whose cost is the product of two argument sizes.
+
+SQLite cannot interrupt a function call. Nearly always one argument (the pattern, the needle, the
+set of characters, the patch) is a short constant, and the call is linear in the other. This module
+finds the size of that argument in the text of a statement or a schema. Where it is long or
+computed, the function is replaced (``bounded_functions``) or the statement gets a lower length
+limit. See docs/decisions/0019-statement-limits.md for the measurements.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from math import isqrt
+from typing import Any, Final, NamedTuple
+
+from dqlite_py.sqlite.parameters import COMMENT, ID_CHARACTER, QUOTED, VARIABLE, Numbering
+
+VALUE_BYTES_MAX: Final = 48 << 20  # of one value or row; an entry of the log holds no more
+SHORT_PATTERN_BYTES: Final = 64  # a pattern up to this size can be matched against any value
+PATTERN_BYTES_MAX: Final = 50_000  # SQLite's own
+_COMPUTED_PATTERN_BYTES: Final = 1024
+_PATTERN_PRODUCT: Final = SHORT_PATTERN_BYTES * VALUE_BYTES_MAX
+_PATCH_PRODUCT: Final = 1 << 36
+_SHAPE_BYTES: Final = 64 << 10  # of a polygon that is compared with a computed one
+
+# SQLite's own function is used while its second argument has at most this many bytes.
+_REPLACEABLE: Final = {
+    **dict.fromkeys(("instr", "replace"), 1024),
+    **dict.fromkeys(("trim", "ltrim", "rtrim", "unhex"), 32),
+}
+_PATTERNS: Final = ("like", "glob")
+_PATCHES: Final = ("json_patch", "jsonb_patch")
+_SHAPES: Final = ("geopoly_overlap", "geopoly_within")
+_SNIPPET: Final = "snippet"
+_MATCH: Final = "match"
+_OPERATORS: Final = (*_PATTERNS, _MATCH)
+_FULL_TEXT_QUERY_BYTES: Final = 32 << 10  # FTS5 parses a query in quadratic time
+_COMPUTED_QUERY_BYTES: Final = 128 << 10
+_COSTLY: Final = frozenset((*_REPLACEABLE, *_OPERATORS, *_PATCHES, *_SHAPES, _SNIPPET))
+_STEMS: Final = ("instr", "replace", "trim", "unhex", *_OPERATORS, "_patch", "geopoly", _SNIPPET)
+# Their result is about as large as their arguments together, at most.
+_TRANSPARENT: Final = frozenset(
+    (
+        *("lower", "upper", "char", "trim", "ltrim", "rtrim", "concat", "coalesce", "ifnull"),
+        *("json", "jsonb", "json_object", "json_array", "jsonb_object", "jsonb_array"),
+    )
+)
+_BEFORE_NAME: Final = frozenset((",", "(", "=", "select", "from", "join", "update", "where", "on"))
+_OPERAND_TOKENS_MAX: Final = 100  # a longer operand counts as computed
+_NUMBER_BYTES: Final = 26  # of any number as text
+_LONG_TEXT_BYTES: Final = 8 << 10  # a literal in a shorter text fits in every column of a row
+# The objects of a schema that can have costly calls, long literals, or deep nesting.
+_SCHEMA_OBJECTS: Final = f"""SELECT CAST(type AS BLOB), CAST(name AS BLOB), CAST(tbl_name AS BLOB),
+    CAST(sql AS BLOB) FROM main.sqlite_schema WHERE octet_length(sql) > {_LONG_TEXT_BYTES}
+    OR type LIKE 'view' OR type LIKE 'trigger' OR sql LIKE '%as%(%'
+    OR {" OR ".join(f"sql LIKE '%{stem}%'" for stem in _STEMS)}"""  # noqa: S608
+_TOKENS: Final = re.compile(
+    rf"(?:{COMMENT}|\ufeff)|(?P<token>(?>[xX]?'[^']*+')++|(?>\"[^\"]*+\")++|(?>`[^`]*+`)++"
+    rf"|{QUOTED}|{VARIABLE}|{ID_CHARACTER}++|\|\||\S)",
+    re.DOTALL | re.ASCII,
+)
+
+
+class Operand(NamedTuple):
+    """A constant argument: the size of its literals, and the numbers of its parameters."""
+
+    literal_bytes: int
+    parameters: tuple[int, ...]
+
+
+class Allowance(NamedTuple):
+    """The limits under which no single function call of a statement takes long."""
+
+    value_bytes: int = VALUE_BYTES_MAX
+    pattern_bytes: int = SHORT_PATTERN_BYTES
+    replaced: frozenset[str] = frozenset()  # built-in functions
+    literal_bytes: int = 0  # of the longest literal in a view
+
+    def joined(self, other: Allowance) -> Allowance:
+        """Return the limits for a statement that does what both describe."""
+        if other is UNRESTRICTED:
+            return self
+        return Allowance(
+            min(self.value_bytes, other.value_bytes),
+            max(self.pattern_bytes, other.pattern_bytes),
+            self.replaced | other.replaced,
+            max(self.literal_bytes, other.literal_bytes),
+        )
+
+    def explain(self, message: str) -> str:
+        """Add the reason to a message of SQLite that one of these limits has caused."""
+        if message == "string or blob too big" and self.value_bytes < VALUE_BYTES_MAX:
+            return (
+                f"{message}: values and rows can have {self.value_bytes} bytes in a statement "
+                "with a long or computed pattern, full-text query, JSON patch or polygon. "
+                "Bind a shorter one as a parameter"
+            )
+        if message == "LIKE or GLOB pattern too complex":
+            return f"{message}: it can have {self.pattern_bytes} bytes here. Bind it as a parameter"
+        return message
+
+
+UNRESTRICTED: Final = Allowance()
+
+
+class CostlyCalls:
+    """The calls of such functions in one SQL text."""
+
+    __slots__ = ("_calls", "_names")
+
+    def __init__(self, sql: str) -> None:
+        self._calls: set[tuple[str, Operand | None]] = set()  # None: the argument is computed
+        self._names: dict[int, str] = {}
+        tokens = tokens_of(sql)
+        numbering = Numbering()
+        numbers = {at: numbering.add(word) for at, word in enumerate(tokens) if _is_bound(word)}
+        for name, start, is_operator in _arguments(tokens):
+            self._calls.add((name, _operand(tokens, start, numbers, is_operator=is_operator)))
+        for _, operand in self._calls:
+            for number in operand.parameters if operand else ():
+                self._names[number] = numbering.names.get(number, "?")[1:]
+
+    @classmethod
+    def of(cls, sql: str) -> CostlyCalls | None:
+        """Return the calls in a text, or None if it has none."""
+        lowered = sql.lower()
+        for stem in _STEMS:
+            if stem in lowered:
+                calls = cls(sql)
+                return calls if calls._calls else None
+        return None
+
+    def allowance(self, parameters: Any = ()) -> Allowance:
+        """Return the limits for one run of the text with these values."""
+        allowance = UNRESTRICTED
+        for name, operand in self._calls:
+            size_bytes = None if operand is None else self._size(operand, parameters)
+            allowance = allowance.joined(_allowance(name, size_bytes))
+        return allowance
+
+    def _size(self, operand: Operand, parameters: Any) -> int:
+        size_bytes = operand.literal_bytes
+        for number in operand.parameters:
+            if isinstance(parameters, Mapping):
+                size_bytes += value_size(parameters.get(self._names[number]))
+            elif 0 < number <= len(parameters):
+                size_bytes += value_size(parameters[number - 1])
+        return size_bytes
+
+
+def _allowance(name: str, size_bytes: int | None) -> Allowance:
+    """Return the limits for one call whose argument has this size, or is computed."""
+    if name in _REPLACEABLE:
+        if size_bytes is not None and size_bytes <= _REPLACEABLE[name]:
+            return UNRESTRICTED
+        return Allowance(replaced=frozenset((name,)))
+    if name in _PATTERNS:
+        pattern_bytes = _COMPUTED_PATTERN_BYTES if size_bytes is None else size_bytes
+        pattern_bytes = min(pattern_bytes, PATTERN_BYTES_MAX)
+        if pattern_bytes <= SHORT_PATTERN_BYTES:
+            return UNRESTRICTED
+        return Allowance(_PATTERN_PRODUCT // pattern_bytes, pattern_bytes)
+    if name == _MATCH:
+        if size_bytes is None:
+            return Allowance(_COMPUTED_QUERY_BYTES)
+        is_short = size_bytes <= _FULL_TEXT_QUERY_BYTES
+        return UNRESTRICTED if is_short else Allowance(_FULL_TEXT_QUERY_BYTES)
+    if name == _SNIPPET:
+        return UNRESTRICTED
+    product = _PATCH_PRODUCT if name in _PATCHES else _SHAPE_BYTES**2
+    value_bytes = isqrt(product) if size_bytes is None else product // max(1, size_bytes)
+    return UNRESTRICTED if value_bytes >= VALUE_BYTES_MAX else Allowance(value_bytes)
+
+
+def value_size(value: Any) -> int:
+    """Return the size in bytes of a bound value as SQLite's text or blob."""
+    if isinstance(value, str):
+        return len(value) if value.isascii() else len(value.encode(errors="replace"))
+    return len(value) if isinstance(value, bytes) else _NUMBER_BYTES
+
+
+def longest_literal(sql: str) -> int:
+    """Return the size in bytes of the longest token of a text."""
+    return max(map(value_size, tokens_of(sql)), default=0)
+
+
+def tokens_of(sql: str) -> list[str]:
+    """Return the tokens of a text as SQLite splits it, without blanks and comments."""
+    return [found[1] for found in _TOKENS.finditer(sql) if found[1]]
+
+
+def _is_bound(word: str) -> bool:
+    return word[0] in "?:@$#"
+
+
+def _arguments(tokens: Sequence[str]) -> Iterable[tuple[str, int, bool]]:
+    """Yield each costly call: its name, where its costly argument starts, and its syntax."""
+    open_calls: list[str] = []  # for each open parenthesis: the call that awaits its first comma
+    name = ""
+    for at, word in enumerate(tokens):
+        if word == "(":
+            if name == _SNIPPET:
+                yield name, at + 1, False
+            open_calls.append("" if name in (*_OPERATORS, _SNIPPET) else name)
+        elif word == ")":
+            del open_calls[-1:]
+        elif word == "," and open_calls and open_calls[-1]:
+            yield open_calls[-1], at + 1, False
+            open_calls[-1] = ""
+        name = word.strip('"`[]').lower() if len(word) < 20 else ""
+        if name not in _COSTLY:
+            name = ""
+        elif name in _OPERATORS and _is_operator(tokens, at):
+            yield name, at + 1, True  # the pattern follows an operator, and is the first argument
+
+
+def _is_operator(tokens: Sequence[str], at: int) -> bool:
+    """Return False where a word such as ``match`` is certainly the name of a table or a column."""
+    before = tokens[at - 1].lower() if at else ","
+    after = tokens[at + 1] if at + 1 < len(tokens) else ","
+    if before in ("into", "table", "references") or after in (",", ")", "=", ";"):
+        return False
+    if after == "(":
+        return True
+    return tokens[at].isalpha() and before not in _BEFORE_NAME
+
+
+def _operand(
+    tokens: Sequence[str], start: int, numbers: Mapping[int, int], *, is_operator: bool
+) -> Operand | None:
+    """Return the expression at ``start`` if it is made of constants, or None if it is not."""
+    size_bytes, parameters, depth, expects_term = 0, [], 0, True
+    window = [*tokens[start : start + _OPERAND_TOKENS_MAX + 1], ";", ";"]
+    for at, word in enumerate(window[:_OPERAND_TOKENS_MAX]):
+        if word == "(" and expects_term:
+            depth += 1
+        elif expects_term and window[at + 1] == "(" and word.lower() in _TRANSPARENT:
+            continue
+        elif expects_term:
+            expects_term = False
+            if start + at in numbers:
+                parameters.append(numbers[start + at])
+            elif word[-1] == "'" or word.lower() == "null":
+                size_bytes += value_size(word) - 2
+            elif word.isascii() and word.isdigit():
+                size_bytes += max(4, len(word))
+            else:
+                return None
+        elif word == "," and depth == 1 and is_operator and window[0] == "(":
+            return Operand(size_bytes, tuple(parameters))  # like(pattern, text)
+        elif word == "||" or (word == "," and depth):
+            expects_term = True
+        elif word == ")" and depth:
+            depth -= 1
+        else:
+            continues = word.lower() in ("collate", "-", ".")
+            is_end = word in (",", ")") or (is_operator and not continues)
+            return Operand(size_bytes, tuple(parameters)) if is_end and not depth else None
+    return None
+
+
+class SchemaCosts:
+    """The limits that the expressions in a schema impose on statements."""
+
+    def __init__(
+        self, objects: Iterable[tuple[str, str, str, str]], earlier: SchemaCosts | None = None
+    ) -> None:
+        """``objects`` has the type, name, table and SQL of each table, index, view and trigger.
+
+        Texts that the ``earlier`` schema had too are not analyzed again.
+        """
+        known = {} if earlier is None else earlier.by_text
+        self.by_text: dict[int, Allowance] = {}  # by the hash of the text
+        self._by_name: dict[str, Allowance] = {}
+        self._of_tables = UNRESTRICTED
+        self.replaced: frozenset[str] = frozenset()  # built-in functions
+        for kind, name, table, sql in objects:
+            allowance = self.by_text[hash(sql)] = known.get(hash(sql)) or _of_definition(sql)
+            if allowance is UNRESTRICTED:
+                continue
+            self.replaced |= allowance.replaced
+            key = (table if kind == "index" else name).lower()
+            self._by_name[key] = allowance.joined(self._by_name.get(key, UNRESTRICTED))
+            if kind in ("table", "index"):
+                self._of_tables = self._of_tables.joined(allowance)
+
+    def __bool__(self) -> bool:
+        return bool(self._by_name)
+
+    def allowance(self, names: Iterable[str], *, any_table: bool) -> Allowance:
+        """Return the limits for a statement that uses these tables, views and triggers."""
+        allowance = self._of_tables if any_table else UNRESTRICTED
+        for name in names:
+            allowance = allowance.joined(self._by_name.get(name, UNRESTRICTED))
+        return allowance
+
+
+def _of_definition(sql: str) -> Allowance:
+    calls = CostlyCalls.of(sql)
+    allowance = UNRESTRICTED if calls is None else calls.allowance()
+    if len(sql) > _LONG_TEXT_BYTES:
+        return allowance.joined(Allowance(literal_bytes=longest_literal(sql)))
+    return allowance
+
+
+def schema_objects(connection: Any) -> Iterable[tuple[str, str, str, str]]:
+    """Yield the input of ``SchemaCosts``. The texts need not be valid UTF-8."""
+    for row in connection.execute(_SCHEMA_OBJECTS):
+        kind, name, table, sql = ((part or b"").decode(errors="replace") for part in row)
+        yield kind.lower(), name, table, sql

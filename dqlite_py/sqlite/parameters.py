@@ -1,0 +1,129 @@
+"""Binding of many named parameters in linear time.
+
+SQLite keeps the names of parameters in a list. It searches that list for each name that it parses,
+and again for each name that apsw asks for while holding the GIL. A statement with many names is
+therefore rewritten to use anonymous parameters, and its values are bound by position.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from dqlite_py.sqlite.columns import BLANK
+
+NAMES_MAX: Final = 200  # up to here the quadratic cost is below that of the rewrite
+VARIABLES_MAX: Final = 32_766  # SQLITE_MAX_VARIABLE_NUMBER
+
+# The pieces of SQLite's tokenizer that decide where a parameter is.
+ID_CHARACTER: Final = r"[0-9A-Za-z_$\x80-\U0010ffff]"
+QUOTED: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
+COMMENT: Final = r"--[^\n]*+|/\*.*?(?:\*/|\Z)"
+VARIABLE: Final = rf"\?[0-9]*+|[:@$#](?>::)*+{ID_CHARACTER}(?>{ID_CHARACTER}|::)*+(?:\([^\s)]*+\))?"
+_VARIABLES: Final = re.compile(
+    rf"{QUOTED}|{COMMENT}|(?P<variable>{VARIABLE})|\ufeff|{ID_CHARACTER}++", re.DOTALL
+)
+# CREATE TABLE AS would store the rewritten text in the names of its columns.
+_REWRITABLE: Final = re.compile(
+    rf"{BLANK}(?:select|values|with|insert|replace|update|delete|explain)\b",
+    re.IGNORECASE | re.DOTALL,
+)
+# SQLite names a result column after the text of its expression, including a trailing comment. The
+# comment holds the parameter's number, so that the original text can be restored.
+_MARKED: Final = re.compile(r"\?[0-9]*+/\*\x01([0-9]+)\*/")
+
+
+class Numbering:
+    """Assigns numbers to the parameters of one statement, in order, as SQLite does."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.names: dict[int, str] = {}  # with their prefix; anonymous parameters have none
+        self._numbers: dict[str, int] = {}
+
+    def add(self, variable: str) -> int:
+        """Return the number of the statement's next parameter token, from 1."""
+        if variable == "?":
+            number = self.count + 1
+        elif variable[0] == "?":
+            number = int(variable[1:].lstrip("0")[:10] or 0)
+        else:
+            number = self._numbers.setdefault(variable, self.count + 1)
+        if variable != "?":
+            self.names.setdefault(number, variable)
+        self.count = max(self.count, number)
+        return number
+
+
+class Positional:
+    """A statement with many named parameters, as a text whose values are bound by position."""
+
+    def __init__(self, sql: str, variables: list[re.Match[str]]) -> None:
+        self._numbering = Numbering()
+        self._tokens = [variable.group() for variable in variables]
+        numbers = [self._numbering.add(token) for token in self._tokens]
+        self._sources = list(range(1, min(self._numbering.count, VARIABLES_MAX + 1) + 1))
+        self.sql = sql
+        is_valid = min(numbers) > 0 and self._numbering.count <= VARIABLES_MAX
+        self._is_rewritten = is_valid and "\x01" not in sql and _REWRITABLE.match(sql) is not None
+        if self._is_rewritten:
+            self.sql = "".join(self._rewrite(sql, variables, numbers))
+
+    @classmethod
+    def of(cls, sql: str) -> Positional | None:
+        """Return the rewritten statement, or None if it has few named parameters."""
+        if len(sql) < 2 * NAMES_MAX or sum(map(sql.count, "?:@$#")) <= NAMES_MAX:
+            return None
+        variables = [found for found in _VARIABLES.finditer(sql) if found.lastgroup]
+        names = {variable.group() for variable in variables}
+        return cls(sql, variables) if len(names) > NAMES_MAX else None
+
+    def _rewrite(
+        self, sql: str, variables: list[re.Match[str]], numbers: list[int]
+    ) -> Iterator[str]:
+        """Yield the pieces of the new text, and record which value each new parameter takes.
+
+        A repeated name stays one parameter where SQLite's limit requires that, and for the first
+        few names, because SQLite matches the terms of ORDER BY to result columns by their text.
+        """
+        uses, sources = Counter(numbers), list[int]()
+        spare = VARIABLES_MAX - len(uses)
+        shared: dict[int, str] = {}
+        end = 0
+        for place, (variable, number) in enumerate(zip(variables, numbers, strict=True)):
+            token = shared.get(number)
+            if token is None:
+                sources.append(number)
+                token, repeats = "?", uses.pop(number, 1) - 1
+                if repeats and (len(shared) < NAMES_MAX or repeats > spare):
+                    token = shared[number] = f"?{len(sources)}"
+                else:
+                    spare -= repeats
+            yield sql[end : variable.start()]
+            yield f"{token}/*\x01{place}*/"
+            end = variable.end()
+        yield sql[end:]
+        self._sources = sources
+
+    def values(self, parameters: Any) -> list[Any]:
+        """Return the values to bind. Raises KeyError or ValueError if they do not fit."""
+        names, count = self._numbering.names, self._numbering.count
+        if isinstance(parameters, Mapping) and parameters:
+            if len(names) < count:
+                raise ValueError("the statement has a parameter without a name")
+            return [parameters[names[number][1:]] for number in self._sources]
+        if len(parameters) != count:
+            raise ValueError(f"the statement has {count}, and {len(parameters)} were supplied")
+        return [parameters[number - 1] for number in self._sources]
+
+    def original(self, text: str) -> str:
+        """Return a column name, a message or a part of ``sql`` with the user's parameter names."""
+        if not self._is_rewritten:
+            return text
+        return _MARKED.sub(self._original_token, text)
+
+    def _original_token(self, marked: re.Match[str]) -> str:
+        place = int(marked[1][:10])
+        return self._tokens[place] if place < len(self._tokens) else marked.group()

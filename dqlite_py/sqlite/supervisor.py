@@ -1,0 +1,258 @@
+"""Memory limits for user statements, and stopping a statement from another thread.
+
+SQLite has one heap per process and does not account it by connection, so there is one budget for
+all user statements together, and one ``SUPERVISOR``. See docs/decisions/0019-statement-limits.md.
+
+No locks: each shared operation is a single attribute access or a single call on a set.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable
+from contextlib import closing
+from enum import Enum, auto
+from functools import cache
+from typing import Final, Protocol, TypeVar
+
+import apsw
+
+from dqlite_py.errors import InvariantBroken, StatementFailed
+
+T = TypeVar("T")
+
+DEFAULT_BUDGET_BYTES: Final = 256 << 20
+_SEARCHED_INTS: Final = 96  # at the start of SQLite's connection structure, which has about 200
+_STOPPED_LIMITS: Final = (apsw.SQLITE_LIMIT_LENGTH, apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH)
+_STOPPED_LENGTH: Final = 30  # the lowest length limit that SQLite supports
+
+
+class OutOfMemory(StatementFailed):
+    """SQLite could not allocate memory for a statement of the server. Nothing has changed."""
+
+
+OUT_OF_MEMORY: Final = (apsw.NoMemError, MemoryError, OutOfMemory)
+
+
+class StopReason(Enum):
+    """Why a statement was stopped."""
+
+    TIME = auto()
+    MEMORY = auto()
+
+
+class Deadline(Protocol):
+    """The CPU time limit of a statement. Both methods can be called from any thread."""
+
+    def is_overdue(self) -> bool:
+        """Return whether the statement must end."""
+
+    def page_faults(self) -> int:
+        """Return how many new pages of memory the statement's thread has touched so far."""
+
+
+@cache
+def _limits_offset() -> int:
+    """Return the offset of the array of run-time limits in SQLite's connection structure.
+
+    ``Connection.limit`` needs the connection's mutex, which a running statement holds. The offset
+    is found by setting distinctive limits on a scratch connection.
+    """
+    marks = {
+        apsw.SQLITE_LIMIT_LENGTH: 7_654_321,
+        apsw.SQLITE_LIMIT_SQL_LENGTH: 1_234_567,
+        apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH: 4_321,
+    }
+    with closing(apsw.Connection(":memory:")) as connection:
+        for limit, mark in marks.items():
+            connection.limit(limit, mark)
+        words = (ctypes.c_int * _SEARCHED_INTS).from_address(connection.sqlite3_pointer())
+        for start in range(_SEARCHED_INTS - max(marks)):
+            if all(words[start + limit] == mark for limit, mark in marks.items()):
+                return start * ctypes.sizeof(ctypes.c_int)
+    raise InvariantBroken(detail="cannot locate the run-time limits in this version of SQLite")
+
+
+class Execution:
+    """One user statement, from before it is compiled until it has ended."""
+
+    __slots__ = (
+        "_address",
+        "_connection",
+        "_is_active",
+        "_is_stopping",
+        "_saved_limits",
+        "deadline",
+        "start_bytes",
+        "stop_reason",
+    )
+
+    def __init__(self, connection: apsw.Connection, deadline: Deadline | None) -> None:
+        self._connection = connection
+        self._address = connection.sqlite3_pointer() + _limits_offset()
+        self._is_active, self._is_stopping = True, False
+        self._saved_limits = [*map(connection.limit, _STOPPED_LIMITS)]
+        self.deadline = deadline
+        self.start_bytes = apsw.memory_used()
+        self.stop_reason: StopReason | None = None
+
+    def stop(self, reason: StopReason) -> None:
+        """End the statement as soon as SQLite allows. Only the watchdog's thread calls this.
+
+        SQLite checks for an interruption only at jumps, and an expression has none. So the length
+        limits are lowered as well: the next function that returns a text or a blob fails. Call it
+        repeatedly, because SQLite forgets an interruption that arrives before the first step.
+        """
+        self._is_stopping = True
+        try:
+            if self._is_active:
+                self.stop_reason = self.stop_reason or reason
+                limits = self._limits()
+                for limit in _STOPPED_LIMITS:
+                    limits[limit] = _STOPPED_LENGTH
+                self._connection.interrupt()
+        finally:
+            self._is_stopping = False
+
+    def finish(self) -> None:
+        """Undo the effect of ``stop`` on the connection; later calls of ``stop`` do nothing."""
+        # ``stop`` sets its flag before it reads ours, so it either sees ours or is seen here.
+        self._is_active = False
+        while self._is_stopping:
+            apsw.sleep(1)
+        if self.stop_reason is not None and self._saved_limits:
+            for limit, value in zip(_STOPPED_LIMITS, self._saved_limits, strict=True):
+                self._connection.limit(limit, value)
+            self._saved_limits = []
+
+    def _limits(self) -> ctypes.Array[ctypes.c_int]:
+        return (ctypes.c_int * (max(_STOPPED_LIMITS) + 1)).from_address(self._address)
+
+
+class Supervisor:
+    """Knows the running user statements, and keeps them within the memory budget."""
+
+    def __init__(self) -> None:
+        self.budget_bytes = DEFAULT_BUDGET_BYTES
+        # Whether the budget applies to all of SQLite's heap. If not, the process belongs to a
+        # program that may use the same library, and only growth during a statement counts.
+        self.owns_heap = False
+        self.running: set[Execution] = set()
+        self.is_watched = False  # a watchdog chooses the statement to stop when memory is short
+        self.wake_watchdog: Callable[[], None] | None = None  # set while the watchdog is idle
+        self._hard_limit_bytes = 0
+        self._reserving: set[object] = set()  # retries that may use the reserve
+        self._preempting: set[object] = set()  # retries for which all user statements stop
+
+    def configure(self, budget_bytes: int, *, owns_heap: bool) -> None:
+        """Set the budget, before any statement runs."""
+        self.budget_bytes, self.owns_heap = budget_bytes, owns_heap
+
+    @property
+    def row_bytes_max(self) -> int:
+        """The largest row of a result. It is copied several times on its way to the client."""
+        return self.budget_bytes // 2
+
+    @property
+    def schema_bytes_max(self) -> int:
+        """The largest parsed schema of one database. Each of its connections holds a copy."""
+        return self.budget_bytes // 16
+
+    @property
+    def is_under_pressure(self) -> bool:
+        """Whether connections should give up their caches."""
+        return self.owns_heap and apsw.memory_used() > self.budget_bytes // 4
+
+    @property
+    def preempts(self) -> bool:
+        """Whether all user statements must end because the server needs their memory."""
+        return bool(self._preempting)
+
+    def start(self, connection: apsw.Connection, deadline: Deadline | None) -> Execution:
+        """Register a statement that is about to be compiled. The caller calls ``finish``."""
+        execution = Execution(connection, deadline)
+        if not self.running:
+            # Small statements must work even if schemas and caches have filled the budget.
+            budget_bytes = self.budget_bytes
+            used_bytes = max(budget_bytes, execution.start_bytes)
+            self._hard_limit_bytes = used_bytes + budget_bytes // 4
+        self.running.add(execution)
+        self.apply_hard_limit()
+        if (wake := self.wake_watchdog) is not None:
+            wake()
+        return execution
+
+    def finish(self, execution: Execution) -> None:
+        """Unregister a statement. Idempotent."""
+        execution.finish()
+        self.running.discard(execution)
+        self.apply_hard_limit()
+
+    def has_grown(self, execution: Execution) -> bool:
+        """Return whether the heap has grown noticeably since a statement began."""
+        return apsw.memory_used() - execution.start_bytes > self.budget_bytes // 16
+
+    def exceeds_budget(self, execution: Execution) -> bool:
+        """Return whether the heap is over the budget, and the statement may be the reason."""
+        used_bytes = apsw.memory_used()
+        grown_bytes = used_bytes - execution.start_bytes
+        if not self.owns_heap:
+            return grown_bytes > self.budget_bytes
+        return used_bytes > self.budget_bytes and grown_bytes > self.budget_bytes // 8
+
+    def apply_hard_limit(self) -> None:
+        """Set SQLite's hard heap limit, which is in force only while a user statement runs."""
+        if not self.owns_heap:
+            return
+        applied_bytes = None
+        # If another thread changes the state in between, the last one to write corrects it.
+        while (wanted_bytes := self._wanted_limit_bytes()) != applied_bytes:
+            apsw.hard_heap_limit(wanted_bytes)
+            applied_bytes = wanted_bytes
+
+    def _wanted_limit_bytes(self) -> int:
+        if not self.running or self._preempting:
+            return 0
+        return self._hard_limit_bytes + (self.budget_bytes // 4 if self._reserving else 0)
+
+    def retrying(self, operation: Callable[[], T]) -> T:
+        """Run an operation of the server, and retry it if user statements have taken its memory.
+
+        The first retry may use a reserve above the hard limit. The second has no limit, and all
+        user statements are stopped or refused meanwhile. The operation must be repeatable.
+        """
+        try:
+            return operation()
+        except OUT_OF_MEMORY:
+            if not self.owns_heap:
+                raise
+        try:
+            return self.with_reserve(operation)
+        except OUT_OF_MEMORY:
+            return self._run_in(self._preempting, operation)
+
+    def with_reserve(self, operation: Callable[[], T]) -> T:
+        """Run an operation of the server with the hard limit raised by the reserve."""
+        return self._run_in(self._reserving, operation)
+
+    def _run_in(self, operations: set[object], operation: Callable[[], T]) -> T:
+        operations.add(token := object())
+        try:
+            self.apply_hard_limit()
+            return operation()
+        finally:
+            operations.discard(token)
+            self.apply_hard_limit()
+
+
+SUPERVISOR: Final = Supervisor()
+
+
+def roll_back(connection: apsw.Connection) -> None:
+    """Roll back the open transaction, if there is one, even when the heap is at its limit."""
+
+    def attempt() -> None:
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+
+    SUPERVISOR.retrying(attempt)

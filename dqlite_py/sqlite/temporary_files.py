@@ -1,0 +1,145 @@
+"""SQLite's temporary files (sorts, temporary b-trees, statement journals) in the data directory.
+
+A failure of one of these files is the failure of one statement: no durable data is in them.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from typing import Any, Final
+
+import apsw
+
+from dqlite_py.seams import Disk, DiskFile
+from dqlite_py.sqlite.scratch_vfs import UnlockedFile
+from dqlite_py.vfs.sums import PageSums
+from dqlite_py.vfs.wal import MainFileOpener, NodeVFS, VirtualWal
+
+TEMPORARY_BYTES_MAX: Final = 4 << 30  # of all temporary files of one database
+_CHECKED_BYTES: Final = 1 << 20  # the files grow by this much between two checks of the free space
+_serial = itertools.count(1)
+
+
+class TemporaryFileFailed(apsw.FullError):
+    """A temporary file could not be created, written or read."""
+
+    extendedresult = apsw.SQLITE_FULL
+
+
+class TemporaryFiles:
+    """The temporary files of one database. Callable from any thread."""
+
+    def __init__(self, disk: Disk, directory: str, require_room: Callable[[int], None]) -> None:
+        """``require_room`` raises OSError unless so many more bytes leave the disk's reserve free.
+
+        A file has a name in ``directory`` only for a moment. The server empties that directory at
+        its start, in case it has crashed in that moment.
+        """
+        self._disk = disk
+        self._directory = directory
+        self._require_room = require_room
+        self._sizes: dict[int, int] = {}  # of the open files, by their serial number
+
+    def create(self) -> UnlockedFile:
+        """Return a new file, which disappears when it is closed. Raises TemporaryFileFailed."""
+        serial = next(_serial)
+        path = f"{self._directory}/sqlite-{serial}"
+        try:
+            self._disk.mkdir(self._directory)
+            file = self._disk.open(path, create=True)
+            try:
+                self._disk.unlink(path)
+            except OSError:
+                file.close()
+                raise
+        except OSError as error:
+            raise _failure(error) from error
+        self._sizes[serial] = 0
+        return UnlockedFile(_File(self, serial, file), None)
+
+    def grow(self, serial: int, size_bytes: int) -> None:
+        """Admit that a file grows to this size. Raises OSError or TemporaryFileFailed."""
+        before_bytes = self._sizes[serial]
+        if size_bytes <= before_bytes:
+            return
+        total_bytes = sum(self._sizes.copy().values())
+        grown_bytes = total_bytes + size_bytes - before_bytes
+        if grown_bytes > TEMPORARY_BYTES_MAX:
+            raise TemporaryFileFailed(
+                "the statement needs too much room on the disk: the temporary files of one "
+                f"database can have {TEMPORARY_BYTES_MAX >> 20} MiB. Add an index, or sort less"
+            )
+        if grown_bytes // _CHECKED_BYTES != total_bytes // _CHECKED_BYTES:
+            self._require_room(size_bytes - before_bytes + _CHECKED_BYTES)
+        self._sizes[serial] = size_bytes
+
+    def forget(self, serial: int) -> None:
+        """Stop counting a file that was closed."""
+        del self._sizes[serial]
+
+
+def _failure(error: OSError) -> TemporaryFileFailed:
+    return TemporaryFileFailed(
+        f"cannot use a temporary file in the server's data directory: {error.strerror or error}"
+    )
+
+
+class _File:
+    """A ``DiskFile`` that counts against the limits, and raises SQLite's errors."""
+
+    def __init__(self, owner: TemporaryFiles, serial: int, file: DiskFile) -> None:
+        self._owner, self._serial, self._file = owner, serial, file
+
+    def pread(self, length: int, offset: int) -> bytes:
+        try:
+            return self._file.pread(length, offset)
+        except OSError as error:
+            raise _failure(error) from error
+
+    def pwrite(self, data: bytes, offset: int) -> None:
+        try:
+            self._owner.grow(self._serial, offset + len(data))
+            self._file.pwrite(data, offset)
+        except OSError as error:
+            raise _failure(error) from error
+
+    def truncate(self, length: int) -> None:
+        try:
+            self._file.truncate(length)
+        except OSError as error:
+            raise _failure(error) from error
+
+    def fdatasync(self) -> None:
+        """Do nothing: the file does not outlive the process."""
+
+    def size(self) -> int:
+        try:
+            return self._file.size()
+        except OSError as error:
+            raise _failure(error) from error
+
+    def close(self) -> None:
+        self._owner.forget(self._serial)
+        self._file.close()
+
+
+class DatabaseVFS(NodeVFS):
+    """A ``NodeVFS`` whose temporary files are ``temporary``'s, or else the operating system's."""
+
+    def __init__(
+        self,
+        wal: VirtualWal,
+        open_main_file: MainFileOpener,
+        sums: PageSums,
+        temporary: TemporaryFiles | None,
+    ) -> None:
+        super().__init__(wal, open_main_file, sums)
+        self._temporary = temporary
+
+    def xOpen(self, name: Any, flags: list[int]) -> Any:  # noqa: N802
+        """Open a file. SQLite passes no name for a temporary one."""
+        if name is not None or self._temporary is None:
+            return super().xOpen(name, flags)
+        flags[1] = flags[0]
+        return self._temporary.create()
