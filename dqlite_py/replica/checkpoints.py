@@ -68,6 +68,8 @@ class Checkpointer:
         self._held_bytes = 0  # what a finished checkpoint left in the WAL because of readers
         self._copied_bytes = 0  # what the WAL had when the one under way began
         self._failures = 0
+        self._primary_repeats = 0  # its checkpoints in this round, beyond the first
+        self._is_urgent = False  # a snapshot has waited too long for readers
         self.lacks_space = False  # the last round of checkpoints did
         self._may_apply = asyncio.Event()  # see ``room_to_apply``
         self._freed_index, self._freed_s = 0, -math.inf  # when space was last freed on request
@@ -86,10 +88,28 @@ class Checkpointer:
         if wal_bytes - self._held_bytes >= limits.checkpoint_hard_bytes:
             self._databases.room.clear()
             self._wanted.set()  # the one under way may be given up, and nothing else makes room
+            self._update_primary_room()
         new_bytes = wal_bytes - max(self._held_bytes, self._copied_bytes)
         due = new_bytes >= limits.checkpoint_soft_bytes
         if due or self._applied.index - self._last_index >= limits.checkpoint_entries:
             self._wanted.set()
+
+    def _update_primary_room(self) -> None:
+        """At the hard limit, give etcd's database a third more, so it does not wait for SQL's.
+
+        A follower applies entries in order, so there the headroom is for all databases together.
+        """
+        databases, hard_bytes = self._databases, self._limits.checkpoint_hard_bytes
+        headroom_bytes, primary = hard_bytes // 3, databases.primary
+        has_room = primary is not None and primary.db.wal_bytes < headroom_bytes
+        if not self._leadership.term:
+            has_room = has_room and databases.wal_bytes < hard_bytes + headroom_bytes
+        if not has_room:
+            databases.primary_room.clear()
+        elif not databases.primary_room.is_set():
+            databases.primary_room.set()
+            self._may_apply.set()
+            self._leadership.pump()
 
     def want(self) -> None:
         """A checkpoint is due, whatever the WALs hold in memory."""
@@ -115,7 +135,7 @@ class Checkpointer:
         limit, so its followers still reach the entries that free space, such as a drop.
         """
         limit_bytes = 2 * self._limits.checkpoint_hard_bytes
-        while not self._databases.room.is_set():
+        while not self._databases.primary_room.is_set():
             if self.lacks_space and self._databases.wal_bytes < limit_bytes:
                 return
             self._may_apply.clear()
@@ -155,7 +175,7 @@ class Checkpointer:
         while not await self._each(done, shortages):
             self._failures += 1
             await asyncio.sleep(min(_RETRY_S * self._failures, _RETRY_MAX_S))
-        self._failures = 0
+        self._failures = self._primary_repeats = 0
         self.lacks_space = bool(shortages)
         if shortages:
             self._may_apply.set()
@@ -168,6 +188,7 @@ class Checkpointer:
         """
         async with self.still():
             index, complete = self._last_index, True
+            self._repeat_primary_if_due(done)
             for hosted in list(self._databases.hosted):
                 if hosted in done or not (hosted.needs_checkpoint or hosted.machine.remembers):
                     await hosted.rest()
@@ -201,20 +222,34 @@ class Checkpointer:
                     shortages.append(error)
             return complete
 
+    def _repeat_primary_if_due(self, done: list[HostedDatabase]) -> None:
+        """Go on checkpointing etcd's database while readers of another prolong the round."""
+        primary = self._databases.primary
+        if primary is not None and primary in done:
+            unsaved_bytes = primary.db.wal_bytes - primary.db.saved_bytes
+            if unsaved_bytes >= self._limits.checkpoint_soft_bytes:
+                done.remove(primary)
+                self._primary_repeats += 1
+
     async def completed_at(
         self, databases: Sequence[HostedDatabase] | None = None, *, drained: bool = False
     ) -> int:
         """Like ``checkpoint``, again and again until it is complete.
 
-        Raises CopyRefused if it finds no disk space.
+        Tenants' queries can delay it for ``reader_age_max_s`` at most. Raises CopyRefused if it
+        finds no disk space.
         """
+        urgent_s = self._clock.now_s() + self._limits.reader_age_max_s
         try:
             index = await self.checkpoint(databases, drained=drained)
             while index is None:
                 await asyncio.sleep(_RETRY_S)
+                self._is_urgent = self._clock.now_s() > urgent_s
                 index = await self.checkpoint(databases, drained=drained)
         except DiskFull as error:
             raise CopyRefused from error
+        finally:
+            self._is_urgent = False
         return index
 
     def _chosen(self, databases: Sequence[HostedDatabase] | None) -> list[HostedDatabase]:
@@ -223,6 +258,7 @@ class Checkpointer:
 
     def _room_again(self) -> None:
         self._databases.room.set()
+        self._databases.primary_room.set()
         self._may_apply.set()
         self._leadership.pump()
 
@@ -252,6 +288,8 @@ class Checkpointer:
         everything = complete and databases is None
         if everything or self._databases.wal_bytes < self._limits.checkpoint_hard_bytes:
             self._room_again()
+        elif not self._databases.room.is_set():
+            self._update_primary_room()
         return index if complete else None
 
     async def _free_wals(self, runs: list[_Run]) -> None:
@@ -333,6 +371,11 @@ class Checkpointer:
             raise shortage
         return complete
 
+    def _log_has_waited_too_long(self) -> bool:
+        """Tell whether etcd has written as much as the hard limit since this round began."""
+        limits = self._limits
+        return self._primary_repeats * limits.checkpoint_soft_bytes >= limits.checkpoint_hard_bytes
+
     async def _finish(self, run: _Run) -> bool:
         assert run.future is not None
         try:
@@ -347,6 +390,8 @@ class Checkpointer:
             patience_s = self._limits.reader_age_max_s / (1 << min(self._failures, 16))
             if self._databases.wal_bytes >= self._limits.checkpoint_hard_bytes:
                 patience_s = 0.0
+            elif self._is_urgent or self._log_has_waited_too_long():
+                run.hosted.suspend_tenant_reads()
             run.hosted.db.interrupt_readers(patience_s)
             return False
         await self._databases.store_base(run.hosted, run.base)

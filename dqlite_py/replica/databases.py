@@ -91,6 +91,9 @@ class DatabaseSet:
         self.primary_open = asyncio.Event()
         self.room = asyncio.Event()  # set while the virtual WALs are below the hard limit
         self.room.set()
+        # Also set beyond that limit, while etcd's writes have not used up their headroom.
+        self.primary_room = asyncio.Event()
+        self.primary_room.set()
         self.hosted: list[HostedDatabase] = []
         self._filled: dict[int, HostedDatabase] = {}  # whose virtual WAL may hold something
         self._leaving: list[HostedDatabase] = []  # dropped, but not closed yet

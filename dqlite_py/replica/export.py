@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final, TypeVar
@@ -133,7 +133,8 @@ class Spool:
             self._spawn(self._remove())
 
     async def _remove(self) -> None:
-        await self._files.run(lambda: self._disk.unlink(self._path))
+        with suppress(DiskFull):  # the next start deletes it
+            await self._files.run(lambda: self._disk.unlink(self._path))
 
 
 # In the data directory; what a crash leaves there goes at the next start.
@@ -285,7 +286,7 @@ class Exporter:
         tenant = TENANT.get()
         free_place = self._take_place(tenant, for_member=for_member)
         checkpointed = self._checkpointed if tenant is None else self._checkpointed_for_tenant
-        may_go_on = _always
+        may_go_on = _always if tenant is None else self._databases.primary_room.is_set
         self._number += 1
         path = f"{self._directory}/{self._number}"
         worker = self._files
@@ -452,7 +453,8 @@ class Exporter:
             except NotADirectoryError:
                 self._disk.unlink(path)
         except OSError as error:
-            raise DiskFailed(path=path, detail=str(error)) from error
+            if error.errno not in NO_ROOM:  # otherwise the next start deletes it
+                raise DiskFailed(path=path, detail=str(error)) from error
 
 
 def failure(path: str, error: OSError) -> CopyRefused | DiskFailed:

@@ -177,7 +177,7 @@ class Leadership:
             self._clock,
             self._driver,
             self._barrier,
-            self._databases.room,
+            self._databases.primary_room if hosted.machine.remembers else self._databases.room,
             self._tasks,
             self.speculation_failed,
             self.transaction_bytes,
