@@ -39,6 +39,8 @@ class FeedCall:
         except NotKept as error:
             code, text = status_of(error)
             raise Refused(code, f"{text}, then follow from {error.position}") from None
+        finally:
+            follower.close()
 
     async def _stream_interval(self, follower: Follower, send: Send, call: Call) -> None:
         """Send changes for ``SILENT_S``, or until this member loses its leader.

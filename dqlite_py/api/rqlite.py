@@ -85,7 +85,7 @@ class SqlOverHttp:
         self._calls = calls
         self._callers = callers
         self._most_message_bytes = most_message_bytes
-        self._aside = Aside(1)
+        self._aside = Aside(1, for_tenants=True)
         self._more = more or {}
         self._scratch = ScratchSpace(scratch_directory)
         self._pages = {

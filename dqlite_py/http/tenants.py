@@ -5,12 +5,11 @@ The product assigns a connection to a tenant (``askers.Client.set_tenant``) when
 
 from __future__ import annotations
 
-from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
 from dqlite_py.loop.share import LoopShare
 
-C = TypeVar("C", bound=Hashable)
+C = TypeVar("C")
 
 # Time for reading tenants' requests in one iteration of the loop. Their handlers run afterwards,
 # and take several times as long.

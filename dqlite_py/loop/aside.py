@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, TypeVar
 
@@ -13,7 +14,9 @@ T = TypeVar("T")
 class Aside:
     """Runs at most ``at_once`` pieces of work together; the others wait in line."""
 
-    def __init__(self, at_once: int) -> None:
+    def __init__(self, at_once: int, *, for_tenants: bool = False) -> None:
+        """Work ``for_tenants`` gets new threads: logins and snapshots need the default executor."""
+        self._for_tenants = for_tenants
         self._turn = asyncio.Semaphore(at_once)
 
     async def run(self, work: Callable[..., T], *arguments: Any) -> T:
@@ -23,11 +26,15 @@ class Aside:
         its caller is cancelled: clients that ask and hang up get no more threads than others.
         """
         await self._turn.acquire()
+        executor = ThreadPoolExecutor(1, "sql-http") if self._for_tenants else None
         try:
             loop = asyncio.get_running_loop()
-            running = loop.run_in_executor(None, partial(work, *arguments))
+            running = loop.run_in_executor(executor, partial(work, *arguments))
         except BaseException:
             self._turn.release()
             raise
+        finally:
+            if executor is not None:
+                executor.shutdown(wait=False)  # its thread ends with the work
         running.add_done_callback(lambda _: self._turn.release())
         return await asyncio.shield(running)

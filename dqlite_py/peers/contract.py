@@ -82,6 +82,10 @@ class TransportLimits:
     send_queue_bytes: int = 128 << 20  # per peer; must exceed frame_bytes
     send_queue_messages: int = 16_384  # per peer, waiting for the next write
     calls_in_flight: int = 4_096  # per peer and direction
+    # Calls that may be large and that clients retry. They are refused while so much is unsent to
+    # the peer, because heartbeats and etcd's writes would wait behind them.
+    bulk_methods: tuple[str, ...] = ("sql.execute", "sql.read")  # prefixes
+    bulk_backlog_bytes: int = 4 << 20
     call_timer_s: float = 0.05  # calls time out up to this much late
     backoff_first_s: float = 0.02
     backoff_longest_s: float = 0.5

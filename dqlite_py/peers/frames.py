@@ -335,6 +335,15 @@ class SendQueue:
         self._unsent_bytes = 0
         return dropped
 
+    def refuses_call(self, method: str) -> bool:
+        """Tell whether this is a bulk call, and too much is unsent for another one."""
+        limits = self._limits
+        if self._unsent_bytes <= limits.bulk_backlog_bytes or self._stream is None:
+            return False
+        self._unsent_bytes = sum(map(len, self._frames)) + self._stream.buffered_bytes()
+        is_congested = self._unsent_bytes > limits.bulk_backlog_bytes
+        return is_congested and method.startswith(limits.bulk_methods)
+
     def put(self, frame: bytes, *, soon: bool = True) -> bool:
         """Queue a frame; return False, and do nothing, when the queue is full.
 

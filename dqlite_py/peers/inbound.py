@@ -147,7 +147,7 @@ class InboundConnection:
 
     # --- calls --------------------------------------------------------------------------------
     def _serve_call(self, call_id: int, method: str, payload: bytes) -> None:
-        if self._calls >= self._limits.calls_in_flight:
+        if self._calls >= self._limits.calls_in_flight or self._queue.refuses_call(method):
             self._put(encode_failure(call_id, TooManyRequests()))
             return
         self._counters.calls_served += 1

@@ -251,6 +251,8 @@ class OutboundPeer:
             raise PeerUnreachable
         if len(payload) + len(method) * 4 + _CALL_OVERHEAD_BYTES > self._limits.frame_bytes:
             raise RequestTooLarge
+        if self._queue.refuses_call(method):
+            raise TooManyRequests
         call = self._calls.open(timeout_s)
         frame = encode_frame([1, call.call_id, method, payload])  # FrameKind.CALL
         if self._stream is not None:

@@ -21,15 +21,18 @@ from dqlite_py import lexer
 from dqlite_py.auth.book import AuthBook
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import NoLeader, RequestRefused, RequestTimeout, ServerStopped
+from dqlite_py.loop.tenants import charged_to
 from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import ReplicaPort, Session
 from dqlite_py.replica.directory import Directory
 from dqlite_py.sql.access import require_read
+from dqlite_py.sql.admission import Admission, Ticket, mark_connection
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.sqlite import change_log
 from dqlite_py.sqlite.change_log import Piece
 
 READ_BYTES: Final = 64 << 10  # of changes at once, unless one is larger
+_READ_COST_S: Final = 0.0001  # roughly, on the event loop
 _HALFWAY: Final = "m"  # ends a position that is within a transaction
 _DIGITS: Final = 16  # of a position in the log
 SILENT_S: Final = 10.0  # between heartbeats, and between checks that this member is current
@@ -72,7 +75,8 @@ class Event:
 class Feeds:
     """The feeds of one member's clients. Event loop only."""
 
-    def __init__(self, replica: ReplicaPort, book: AuthBook) -> None:
+    def __init__(self, replica: ReplicaPort, book: AuthBook, admission: Admission) -> None:
+        self.admission = admission
         self.replica = replica
         self.book = book
         self.are_over = False
@@ -103,7 +107,7 @@ class Feeds:
             _machine(databases, database.name).tell_change()
 
     def follow(self, database: str, tables: Collection[str], since: str) -> Follower:
-        """Return a reader; see ``Follower``."""
+        """Return a reader, which the caller closes; see ``Follower``."""
         return Follower(self, database, tables, since)
 
 
@@ -128,6 +132,12 @@ class Follower:
         self._place = _Place(*feeds.number(since)) if since else None
         self._seen = 0  # the newest entry before the last read
         self._has_caught_up = False
+        self._ticket: Ticket | None = None  # from the first read on, when the user is known
+
+    def close(self) -> None:
+        """Release this reader's place among the member's feeds."""
+        if self._ticket is not None:
+            self._ticket.close()
 
     async def catch_up(self) -> None:
         """Return once this member has applied everything that was acknowledged before the call.
@@ -148,17 +158,24 @@ class Follower:
         """Return the next events, or an empty list if this member has none for this reader.
 
         After an error the call may be repeated without missing an event. Raises DatabaseNotFound,
-        NothingKept, NotKept, UnknownPosition, an AuthRefusal, ServerStopped during shutdown, or
-        the errors of ``catch_up``.
+        NothingKept, NotKept, UnknownPosition, an AuthRefusal, ServerStopped during shutdown,
+        TooManyRequests, or the errors of ``catch_up``.
         """
         feeds, name = self._feeds, self._database
         if not self._has_caught_up:
             await self.catch_up()
+        if self._ticket is None:
+            mark_connection(caller, name)
+            self._ticket = feeds.admission.admit_feed(caller, name)
+        tenant = self._ticket.tenant
         while True:
+            # One commit wakes all feeds of its database.
+            await feeds.admission.streams.admit(tenant.name, _READ_COST_S)
             if feeds.are_over:
                 raise ServerStopped
             require_read(await feeds.book.known(), caller, name)
-            events, reached, last = await self._read()
+            with charged_to(tenant):
+                events, reached, last = await self._read()
             # Again: what was found may be newer than the state that permitted it.
             require_read(await feeds.book.known(), caller, name)
             self._place = reached

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import field
 from typing import Any, Final
 
@@ -13,9 +14,11 @@ from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Session
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.sql import keys, values
+from dqlite_py.sql.admission import ResultMemory
 from dqlite_py.sql.changes import Changes
 from dqlite_py.sql.intent import SqlIntent
 from dqlite_py.sql.limits import SqlLimits, Work
+from dqlite_py.sql.writer_shares import Turn
 from dqlite_py.sqlite import change_log
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.guard import schema_token
@@ -36,6 +39,7 @@ log = logging.getLogger(__name__)
 
 RESULT_BYTES_MAX: Final = 2 << 20  # of one request; clients' gRPC takes 4 MiB
 
+_NO_TURN: Final = nullcontext()
 _OWN_NOTE: Final = SQLITE_VERSION.encode()
 # See `replica.limits`: in several entries of the log, or in one, which older servers can read too.
 TOO_MUCH: Final = (
@@ -67,6 +71,8 @@ class Asked:
     may_read: bool = True  # whether its client sees rows
     kept_bytes: int | None = None  # of changes, from now on, if it is about that alone
     user: str = ""  # the owner of its idempotency record; empty if authentication is off
+    memory: ResultMemory | None = None  # to which its result is charged
+    turn: Turn | None = None  # among the users of the database, if they are known
 
 
 @dataclass(slots=True)
@@ -132,14 +138,19 @@ class SqlMachine:
     def execute(self, session: Session, command: Asked) -> Outcome:
         """Run the request's statements; raises StatementError, InvalidKey or KeyForgotten.
 
-        A request that this program is not up to is refused as well: see ``defect``.
+        A request that this program is not up to is refused as well: see ``defect``. Raises
+        TooManyRequests if its result finds no memory, or if it is another user's turn.
         """
         try:
-            return self._answer(session, command)
+            with command.turn or _NO_TURN:
+                outcome = self._answer(session, command)
         except StatementError as error:
             raise command.work.why(error) from error
         except DEFECTS as error:
             raise defect(error) from error
+        if command.memory is not None:
+            command.memory.require(outcome.response.ByteSize())
+        return outcome
 
     def _answer(self, session: Session, asked: Asked) -> Outcome:
         command, wanted = asked.request, b""

@@ -45,12 +45,13 @@ from dqlite_py.sql.clients import Clients
 from dqlite_py.sql.feed import Feeds
 from dqlite_py.sql.keyspace import KEYSPACE, KeyspaceTables
 from dqlite_py.sql.limits import SqlLimits, Work
-from dqlite_py.sql.machine import TOO_MUCH, Asked, refusal
+from dqlite_py.sql.machine import TOO_MUCH, Asked, Outcome, refusal
 from dqlite_py.sql.older_leaders import AS_CONNECTION, call_as_connection
 from dqlite_py.sql.pieces import Pieces
 from dqlite_py.sql.restore import Restores
 from dqlite_py.sql.short import ShortQueries
 from dqlite_py.sql.transactions import Conversation, Transactions
+from dqlite_py.sql.writer_shares import Postponed, WriterShares
 from dqlite_py.sqlite import change_log
 from dqlite_py.sqlite.matching import with_indexes
 from dqlite_py.sqlite.offered import Offered, offering
@@ -102,10 +103,11 @@ class SqlService:
         self._running: dict[tuple[str, str], list[Work]] = {}
         self._pause = pause
         self.admission = Admission()
+        self._shares = WriterShares(now_s, request_timeout_s)
         self._freshness = Freshness(replica, now_s)
-        self.feeds = Feeds(replica, book)
+        self.feeds = Feeds(replica, book, self.admission)
         self._short = ShortQueries(replica, now_s, lambda: book.is_off)
-        self._transactions = Transactions(replica, book, self._clients, self._limits)
+        self._transactions = Transactions(replica, book, self._clients, self._limits, self._shares)
         self.restores = Restores(
             replica,
             book,
@@ -202,18 +204,23 @@ class SqlService:
         tenant = tenant_of(caller, database)
         work = Work(request.timeout_ms, self._limits.statements_s, tenant=tenant.name)
         asked = Asked(request, work, sees_rows, self._kept_bytes(request.statements))
+        asked.memory = memory = self.admission.memory_for_write(tenant)
         named = database, request.idempotency_key
         if named[1]:
             self._running.setdefault(named, []).append(work)
         grant = write_grant(self._book, caller, database, partial(setattr, work, "stopped", True))
         try:
             with self._transactions.waiting:
-                outcome = await self._replica.databases.submit(database, asked, size_bytes)
+                if tenant.user:
+                    outcome = await self._submit_in_turn(tenant, asked, size_bytes)
+                else:
+                    outcome = await self._replica.databases.submit(database, asked, size_bytes)
         except StatementError:
             grant.check()  # the statement was interrupted, and has had no effect
             raise
         finally:
             grant.close()
+            memory.close()
             work.stopped = True  # whoever asked may have given up
             if named[1]:
                 self._running[named].remove(work)
@@ -221,6 +228,16 @@ class SqlService:
                     del self._running[named]
         response: pb.ExecuteResponse = outcome.response
         return response
+
+    async def _submit_in_turn(self, tenant: Tenant, asked: Asked, size_bytes: int) -> Outcome:
+        """Submit a request, and submit it again each time that it is another user's turn."""
+        with self._shares.turn(tenant) as asked.turn:
+            while True:
+                with suppress(Postponed):
+                    outcome: Outcome = await self._replica.databases.submit(
+                        tenant.database, asked, size_bytes
+                    )
+                    return outcome
 
     def _kept_bytes(self, statements: Sequence[pb.Statement]) -> int | None:
         """Return how many bytes of changes are to be kept, if the request is about that."""
@@ -257,6 +274,7 @@ class SqlService:
         return Conversation(
             self._replica,
             self._clients,
+            self.admission,
             timeout_s=self._timeout_s,
             statements_s=self._limits.statements_s,
         )

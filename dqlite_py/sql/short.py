@@ -4,12 +4,16 @@ Nobody can tell from its text whether a query is short. So each proves it on a r
 before, for each database and again when that has doubled, and loses that trust if it takes long on
 the loop, where SQLite ends it after half a millisecond of work and refuses large values. What is
 not as nearly always is left to the threads, too.
+
+A query that is slow on the loop all the same, for example because SQLite has to parse a large new
+schema, sends all queries to the threads for a multiple of the time that it took.
 """
 
 from __future__ import annotations
 
 import asyncio
 import resource
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
@@ -35,6 +39,9 @@ PROOFS_AGAIN: Final = 100  # after one that was not short there
 KNOWN_MAX: Final = 1024  # texts
 THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # the former is Linux's
 TEXT_MAX: Final = 4096  # characters
+STATEMENT_BYTES_MAX: Final = 64 << 10  # decoding the parameters takes time too
+MEASURING_S: Final = 10.0  # of CPU time after a slow query; always would cost a system call each
+BACKOFF_FACTOR: Final = 50  # so slow queries take 2% of the loop
 
 
 class NotNow(Exception):
@@ -74,6 +81,7 @@ class ShortQueries:
         self._runs_long = False
         self._work: Work | None = None  # of the one that runs, if that is not over at once
         self._blocks_read = 0
+        self._backoff_until_s = self._measures_until_s = 0.0
         self._taken_s = self._looked_s = 0.0  # of the loop by answers at once, lately
         self._pack: Callable[[Any], bytes] = msgpack.Packer().pack
 
@@ -129,10 +137,19 @@ class ShortQueries:
         self, request: pb.QueryRequest, began_s: float
     ) -> tuple[tuple[bytes, bytes], int] | None:
         """Return the encoded head of the answer, its packed rows and what they rest on."""
+        if began_s < self._backoff_until_s:
+            return None
         self._runs_long, self._work = False, None
+        cpu_s = time.thread_time() if began_s < self._measures_until_s else None
         found = self._replica.databases.read_now(request.database, partial(self._look, request))
         # Time alone says nothing: other processes may have had the processor.
-        if self._runs_long or (self._now_s() - began_s > SLOW_S and self._has_read_disk()):
+        is_slow = self._now_s() - began_s > SLOW_S
+        if is_slow:
+            self._measures_until_s = self._now_s() + MEASURING_S
+            if cpu_s is not None and (used_s := time.thread_time() - cpu_s) > SLOW_S:
+                self._backoff_until_s = began_s + BACKOFF_FACTOR * used_s
+                self._measures_until_s += BACKOFF_FACTOR * used_s
+        if self._runs_long or (is_slow and self._has_read_disk()):
             known = self._texts.get((request.database, request.statement.sql))
             if known is not None:
                 known.proofs = PROOFS_AGAIN
@@ -217,11 +234,13 @@ class ShortQueries:
 
     def _look(self, request: pb.QueryRequest, session: object) -> tuple[bytes, bytes] | None:
         statement = request.statement
-        runs = values.parameters(statement)
-        if len(runs) > 1:
+        if len(statement.parameters) > 1:
             return None
-        state = values.state(request.connection) if request.HasField("connection") else ANYBODYS
         self._runs_long = True  # unless it comes to a short answer
+        if statement.ByteSize() > STATEMENT_BYTES_MAX:
+            return None
+        runs = values.parameters(statement)
+        state = values.state(request.connection) if request.HasField("connection") else ANYBODYS
         found = look(session, statement.sql, runs[0] if runs else (), state, is_late=self._is_late)
         if found is None:  # SQLite has refused it, as it may again, and a thread finds out why
             return None

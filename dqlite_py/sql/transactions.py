@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Final
 
@@ -25,6 +25,7 @@ from dqlite_py.errors import (
     RequestTooLarge,
     TransactionEnded,
 )
+from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import ReplicaPort, Session
@@ -37,6 +38,7 @@ from dqlite_py.sql.access import (
     require_write,
     write_grant,
 )
+from dqlite_py.sql.admission import Admission, mark_connection, tenant_of
 from dqlite_py.sql.clients import Clients, Looking
 from dqlite_py.sql.keyspace import KEYSPACE
 from dqlite_py.sql.limits import SqlLimits, Work
@@ -51,6 +53,7 @@ from dqlite_py.sql.machine import (
     require_quota,
 )
 from dqlite_py.sql.older_leaders import AS_CONNECTION, OlderLeader, call_as_connection
+from dqlite_py.sql.writer_shares import WriterShares
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.statements import (
     ENDED,
@@ -148,7 +151,9 @@ class Transactions:
         book: AuthBook,
         clients: Clients,
         limits: SqlLimits,
+        shares: WriterShares,
     ) -> None:
+        self._shares = shares
         self._clients = clients
         self._replica = replica
         self._book = book
@@ -203,7 +208,8 @@ class Transactions:
             for gone in [key for key, one in self._open.items() if one.held.over]:
                 self._forget(gone)
             grant = write_grant(self._book, who, asked.database, partial(self._abandon, number))
-            response = await self._begun(number, asked, may_read(state, who, asked.database), grant)
+            sees_rows, tenant = may_read(state, who, asked.database), tenant_of(who, asked.database)
+            response = await self._begun(number, asked, sees_rows, grant, tenant)
         finally:
             self._wanted.discard(number)
             opened = self._open.get(number)
@@ -212,18 +218,28 @@ class Transactions:
         answer: bytes = msgpack.packb([self._replica.member_id, response.SerializeToString()])
         return answer
 
-    async def _begun(
-        self, number: bytes, asked: pb.TransactRequest.Begin, sees_rows: bool, grant: Grant
-    ) -> pb.TransactResponse:
+    async def _hold(self, asked: pb.TransactRequest.Begin, tenant: Tenant) -> Transaction:
+        """Wait for the database's writer."""
         limit_s = min(asked.timeout_ms / 1000 or self._limits.idle_s, self._limits.idle_s)
         if not asked.anew:
             await self._returning.others_first(asked.database)
         try:
             with self.waiting:
-                held = await self._replica.databases.hold(asked.database, limit_s)
+                async with self._shares.queue_place(tenant) if tenant.user else nullcontext():
+                    return await self._replica.databases.hold(asked.database, limit_s)
         finally:
             if asked.anew:
                 self._returning.is_back(asked.database)
+
+    async def _begun(
+        self,
+        number: bytes,
+        asked: pb.TransactRequest.Begin,
+        sees_rows: bool,
+        grant: Grant,
+        tenant: Tenant,
+    ) -> pb.TransactResponse:
+        held = await self._hold(asked, tenant)
         newest, known = held.database.newest_frames, None
         try:
             if asked.idempotency_key:
@@ -246,7 +262,7 @@ class Transactions:
             asked.database,
             asked.idempotency_key,
             values.writing_state(asked, 2 * newest),
-            Work(0, self._limits.statements_s),
+            Work(0, self._limits.statements_s, tenant=tenant.name),
             sees_rows,
             asked.packs_rows,
             2 * newest,
@@ -412,11 +428,18 @@ class Conversation:
     """Passes requests on to the leader that holds the transaction. Event loop only."""
 
     def __init__(
-        self, replica: ReplicaPort, clients: Clients, *, timeout_s: float, statements_s: float
+        self,
+        replica: ReplicaPort,
+        clients: Clients,
+        admission: Admission,
+        *,
+        timeout_s: float,
+        statements_s: float,
     ) -> None:
         """A call may take ``timeout_s``, and ``statements_s`` more where statements run."""
         self._replica = replica
         self._clients = clients
+        self._admission = admission
         self._timeout_s = timeout_s
         self._statements_s = statements_s
         self._leader_id = 0
@@ -445,9 +468,11 @@ class Conversation:
             return pb.TransactResponse(error=values.statement_error(error))
         payload = msgpack.packb([caller, self._number, request.begin.SerializeToString()])
         response = pb.TransactResponse()
+        mark_connection(caller, request.begin.database)
         self._clients.set_present(self._number, True)
         try:
-            answer = await self._call_leader(request.begin, payload)
+            with self._admission.admit(caller, request.begin.database, len(payload)):
+                answer = await self._call_leader(request.begin, payload)
             self._leader_id, data = msgpack.unpackb(answer)
             response = pb.TransactResponse.FromString(data)
         except StatementError as error:

@@ -1,0 +1,108 @@
+"""Fair shares of one database's writer among its users, on the leader.
+
+The writer takes requests in order of arrival, so a user with many connections could keep the others
+waiting until they time out. A statement cannot be preempted, but a request that has not begun can
+be sent to the end of the queue. Without authentication there are no users, and no shares.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from typing import Final
+
+from dqlite_py.errors import RequestTimeout, TooManyRequests
+from dqlite_py.loop.tenants import Tenant
+
+MAX_LEAD_S: Final = 0.05  # of writer time that one user may have more than a user who waits
+
+
+class Postponed(TooManyRequests):
+    """The request has not run, because it is another user's turn. Submit it again."""
+
+
+class _Account:
+    """One user's requests in one database."""
+
+    __slots__ = ("open", "used_s", "waiting")
+
+    def __init__(self, used_s: float) -> None:
+        self.used_s = used_s  # changed by the writer's thread only
+        self.open = 0  # requests without a response
+        self.waiting: set[Turn] = set()  # those of them that have not begun
+
+
+class Turn:
+    """One request's claim on the writer. The writer's thread runs the request inside ``with``."""
+
+    __slots__ = ("_account", "_accounts", "_began_s", "_now_s")
+
+    def __init__(
+        self, account: _Account, accounts: dict[str, _Account], now_s: Callable[[], float]
+    ) -> None:
+        self._account, self._accounts, self._now_s = account, accounts, now_s
+        self._began_s = 0.0
+
+    def __enter__(self) -> None:
+        """Raise Postponed if the user is too far ahead of another user who waits."""
+        account = self._account
+        if len(self._accounts) > 1 and self in account.waiting:
+            others = [one.used_s for one in list(self._accounts.values()) if one.waiting]
+            if account.used_s - min(others, default=account.used_s) > MAX_LEAD_S:
+                raise Postponed
+        account.waiting.discard(self)
+        self._began_s = self._now_s()
+
+    def __exit__(self, *_: object) -> None:
+        self._account.used_s += self._now_s() - self._began_s
+
+
+class WriterShares:
+    """The accounts of all users who are writing now. Event loop only."""
+
+    def __init__(self, now_s: Callable[[], float], timeout_s: float) -> None:
+        """``timeout_s`` is how long a transaction waits for the writer."""
+        self._now_s = now_s
+        self._timeout_s = timeout_s
+        self._accounts: dict[str, dict[str, _Account]] = {}  # by database and user
+        self._gates: dict[Tenant, tuple[asyncio.Lock, int]] = {}  # with the number of callers
+
+    @contextmanager
+    def turn(self, tenant: Tenant) -> Iterator[Turn]:
+        """Yield the turn of a request, valid until its response is known."""
+        accounts = self._accounts.setdefault(tenant.database, {})
+        account = accounts.get(tenant.user)
+        if account is None:  # a user who was away has saved nothing up
+            present_s = min((one.used_s for one in accounts.values()), default=0.0)
+            account = accounts[tenant.user] = _Account(present_s)
+        turn = Turn(account, accounts, self._now_s)
+        account.open += 1
+        account.waiting.add(turn)
+        try:
+            yield turn
+        finally:
+            account.waiting.discard(turn)
+            account.open -= 1
+            if not account.open:
+                del accounts[tenant.user]
+                if not accounts:
+                    del self._accounts[tenant.database]
+
+    @asynccontextmanager
+    async def queue_place(self, tenant: Tenant) -> AsyncIterator[None]:
+        """Let one transaction per user at a time wait for the writer, so that users alternate.
+
+        Raises RequestTimeout if waiting here and inside the block take too long together.
+        """
+        lock, callers = self._gates.get(tenant) or (asyncio.Lock(), 0)
+        self._gates[tenant] = lock, callers + 1
+        try:
+            async with asyncio.timeout(self._timeout_s), lock:
+                yield
+        except TimeoutError:
+            raise RequestTimeout from None
+        finally:
+            callers = self._gates.pop(tenant)[1] - 1
+            if callers:
+                self._gates[tenant] = lock, callers
