@@ -1,0 +1,105 @@
+"""Connections that carry SQL yield to all others: in places, in memory and on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import copy_context
+
+from dqlite_py.http.budget import Budget
+from dqlite_py.http.connections import ConnectionLimits, Connections, Ending
+from dqlite_py.http.h2_protocol import H2Protocol
+from dqlite_py.loop.askers import ASKER, Client
+from tests.http.test_h2_fair_turns import Site, acks
+from tests.kit import raw_h2 as h2
+from tests.kit.loop import run_virtual
+
+
+class Busy:
+    """A connection with a request under way."""
+
+    asked = True
+    idle_since_s: float | None = None
+
+    def __init__(self, connections: Connections, tenant: str = "", address: str = "here") -> None:
+        self.client = Client()
+        self.ending = connections.admit(self, address)
+        if tenant and self.ending is None:
+            self.client.set_tenant(tenant)
+            connections.assign(self, self.client, tenant)
+
+    def abort(self, ending: Ending) -> None:
+        self.ending = ending
+
+
+def test_a_flood_from_the_same_address_displaces_only_its_own_tenant() -> None:
+    connections = Connections(ConnectionLimits(connections_of_address=10), print)
+    others = [Busy(connections), Busy(connections, "bob")]
+    flood = [Busy(connections, "ann") for _ in range(50)]
+    others += [Busy(connections), Busy(connections, "cy")]
+    assert [one.ending for one in others] == [None] * 4
+    assert sum(one.ending is None for one in flood) == 6
+
+
+def test_tenants_make_room_when_the_server_is_full() -> None:
+    connections = Connections(ConnectionLimits(connections=10), print)
+    flood = [Busy(connections, "ann", f"host{number}") for number in range(10)]
+    flood[3].idle_since_s = 1.0
+    assert Busy(connections).ending is None
+    assert [one for one in flood if one.ending is Ending.TENANT_EVICTED] == [flood[3]]
+
+
+def test_unread_results_of_a_tenant_affect_no_other_client() -> None:
+    limits = ConnectionLimits(untaken_bytes=1000, tenants_unsent_bytes=1000)
+    connections = Connections(limits, print)
+    etcd, bob = Busy(connections), Busy(connections, "bob")
+    flood = [Busy(connections, "ann") for _ in range(100)]
+    connections.holds(bob, 200, bob.client, 0)
+    for one in flood:
+        connections.holds(one, 100, one.client, 100)
+    connections.holds(etcd, 900, etcd.client, 900)
+    assert (etcd.ending, bob.ending, etcd.client.behind) == (None, None, False)
+    assert sum(one.ending is None for one in flood) == 9
+
+
+def test_one_result_may_be_larger_than_the_limit_of_all_tenants() -> None:
+    connections = Connections(ConnectionLimits(tenants_unsent_bytes=1000), print)
+    ann = Busy(connections, "ann")
+    connections.holds(ann, 5000, ann.client, 0)
+    assert ann.ending is None
+
+
+class Upload:
+    def __init__(self, budget: Budget, tenant: str | None) -> None:
+        self._budget, self.gave_way = budget, False
+        client, context = Client(), copy_context()
+        client.tenant = tenant
+        context.run(ASKER.set, client)
+        assert context.run(budget.take, 10, self)
+
+    def give_way(self) -> None:
+        self.gave_way = True
+        self._budget.take(-10, self)
+
+
+def test_incomplete_requests_of_tenants_give_way_first() -> None:
+    budget = Budget(50)
+    put = Upload(budget, None)
+    flood = [Upload(budget, "ann") for _ in range(20)]
+    assert not put.gave_way
+    assert sum(one.gave_way for one in flood) == 16
+
+
+def test_requests_of_tenants_wait_when_their_share_of_the_iteration_is_spent() -> None:
+    async def scene() -> None:
+        site = Site()
+        sql, etcd = site.connect(), site.connect()
+        assert isinstance(sql.protocol, H2Protocol)
+        sql.protocol.asker.set_tenant("ann")
+        site.connections.tenant_turns.charge(1.0)
+        for transport in (sql, etcd):
+            transport.receive(h2.ping())
+        assert (acks(sql), acks(etcd)) == (0, 1)
+        await asyncio.sleep(0.001)
+        assert acks(sql) == 1
+
+    run_virtual(scene)

@@ -1,0 +1,31 @@
+"""Forwarded SQL is refused on a congested connection, so that it does not delay heartbeats."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dqlite_py.errors import TooManyRequests
+from dqlite_py.peers.contract import TransportLimits
+from tests.kit.loop import run_virtual
+from tests.kit.members import running
+from tests.peers.test_peers_calls import pair
+
+
+@pytest.mark.parametrize(("request_bytes", "response_bytes"), [(2000, 0), (0, 2000)])
+def test_only_bulk_calls_are_refused_while_much_is_unsent(
+    request_bytes: int, response_bytes: int
+) -> None:
+    async def main() -> None:
+        _, one, two = pair(limits=TransportLimits(bulk_backlog_bytes=1000))
+        two.handler.answer = lambda *_: bytes(response_bytes)
+        async with running(one, two):
+            await one.until_connected()
+            methods = ("sql.execute", "sql.execute", "write")
+            calls = [one.transport.call(2, name, bytes(request_bytes), 1) for name in methods]
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            assert [type(result) for result in results] == [bytes, TooManyRequests, bytes]
+            assert await one.transport.call(2, "sql.execute", b"", 1) == bytes(response_bytes)
+
+    run_virtual(main)
