@@ -16,6 +16,7 @@ from dqlite_py.sqlite.scratch_vfs import UnlockedFile
 from dqlite_py.vfs.sums import PageSums
 from dqlite_py.vfs.wal import MainFileOpener, NodeVFS, VirtualWal
 
+TEMPORARY_DIRECTORY: Final = "temp"  # in the data directory
 TEMPORARY_BYTES_MAX: Final = 4 << 30  # of all temporary files of one database
 _CHECKED_BYTES: Final = 1 << 20  # the files grow by this much between two checks of the free space
 _serial = itertools.count(1)
