@@ -57,6 +57,7 @@ from dqlite_py.replica.stamps import Stamper
 from dqlite_py.replica.unfinished import parts_record
 from dqlite_py.seams import Clock, Disk, Network, Random, Worker, Workers
 from dqlite_py.sqlite.connections import SQLITE_VERSION
+from dqlite_py.sqlite.temporary_files import TEMPORARY_DIRECTORY
 
 _CONTEXT_PREFIX_BYTES = 8
 
@@ -559,7 +560,7 @@ def _remove_leftovers(seams: DatabaseSeams, datadir: DataDir, generation: int) -
     """Drop copies, and generations that were never switched to or no longer are in force."""
     root = datadir.databases_path
     for disk in (seams.disk, seams.file_disk):
-        for folder in (EXPORT_DIRECTORY, STAGING_DIRECTORY, HEALING_DIRECTORY):
+        for folder in (EXPORT_DIRECTORY, STAGING_DIRECTORY, HEALING_DIRECTORY, TEMPORARY_DIRECTORY):
             copies = f"{datadir.path}/{folder}"
             if disk.exists(copies):
                 disk.rmtree(copies)

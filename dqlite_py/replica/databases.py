@@ -30,10 +30,12 @@ from dqlite_py.replica.entries import CreateEntry
 from dqlite_py.replica.full_disk import SPACE_RETRY_S, when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.space import require_room
 from dqlite_py.replica.unfinished import ReceivedParts, parts_record
 from dqlite_py.seams import Clock, Disk, Worker, Workers
 from dqlite_py.sqlite.checkpoint import opener_with_reserve
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.temporary_files import TEMPORARY_DIRECTORY, TemporaryFiles
 from dqlite_py.vfs.overflow import Overflow
 from dqlite_py.vfs.sums import ImageSums, PageSums, page_sum
 
@@ -293,6 +295,7 @@ class DatabaseSet:
             clock=seams.clock,
             open_main_file=seams.open_main_file,
             overflow=Overflow(self._overflow_disk, f"{path}-overflow"),
+            temporary=self._temporary_files(),
             sums=sums,
             large_bytes=self._limits.undivided_frames_bytes_max,
             **({} if machine.remembers else _SMALL_CACHES),
@@ -309,6 +312,10 @@ class DatabaseSet:
             filled=self._filled,
             heals=lambda error: self.heals(error),
         )
+
+    def _temporary_files(self) -> TemporaryFiles:
+        disk, directory = self._overflow_disk, f"{self._paths.path}/{TEMPORARY_DIRECTORY}"
+        return TemporaryFiles(disk, directory, partial(require_room, disk, directory))
 
     def _store_sums(
         self, record: DatabaseRecord, base: BaseIndex, sums: PageSums, sums_file: SumsFile
