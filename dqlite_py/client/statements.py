@@ -25,6 +25,7 @@ PRAGMAS_SETTING = {"USER_VERSION", "APPLICATION_ID", "CHANGE_LOG"}
 PRAGMAS_DOING = {"DEFER_FOREIGN_KEYS", "INCREMENTAL_VACUUM", "OPTIMIZE"}
 
 _QUOTED = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?|--[^\n]*+|/\*.*?(?:\*/|\Z)"""
+_PLAIN_VERB = re.compile(r"\s*+(?!with\b|rollback\b)(\w+)", re.IGNORECASE)
 _NAME_CHARACTER = r"[\w$\x80-\U0010ffff]"
 _UNTIL_PARAMETER = re.compile(
     rf"""(?>[^'"`\[/:@$-]++|{_QUOTED}|(?<={_NAME_CHARACTER})\$|[:@$](?!{_NAME_CHARACTER})|[/-])*+"""
@@ -62,6 +63,8 @@ def verb(sql: str) -> str:
 
     After WITH it is that of the main statement. ROLLBACK TO is one word: it ends no transaction.
     """
+    if plain := _PLAIN_VERB.match(sql):
+        return plain[1].upper()
     words = tokens(sql)
     first = next((word for word in words if word != ";"), "").upper()
     if first == "WITH":

@@ -163,8 +163,11 @@ class KeyTable:
     def _recount(self, kept_entries: int) -> None:
         query = "SELECT min(entry), max(entry) FROM _dqlite_requests WHERE key <> 'state'"
         ((oldest, newest),) = self.session.execute(query).fetchall()
-        # An earlier release expires records without saving a floor, but retains one that is as old.
-        has_expired = oldest is not None and oldest < newest - kept_entries
+        # An earlier release expires records without saving a floor. It deletes the row "floor"
+        # with them, and retains a record that is as old.
+        markers = "SELECT count(*) FROM _dqlite_requests WHERE key IN ('floor', 'state')"
+        has_lost_floor = self._number(markers) == 1
+        has_expired = has_lost_floor or (oldest is not None and oldest < newest - kept_entries)
         self._raise_floor(oldest if has_expired else 0)
         for pool in self.pools.values():
             pool.size_bytes = 0

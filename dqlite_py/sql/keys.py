@@ -58,9 +58,7 @@ def fingerprint(request: bytes) -> bytes:
     return sha256(request).digest()
 
 
-def find(
-    session: Connection, key: str, _newest: int, wanted: bytes, user: str = ""
-) -> tuple[int, bytes] | None:
+def find(session: Connection, key: str, wanted: bytes, user: str = "") -> tuple[int, bytes] | None:
     """Return the entry on which the request with this key ran and its response; None if it is new.
 
     ``wanted`` is the request's fingerprint, and ``user`` is empty if authentication is off.
@@ -72,7 +70,10 @@ def find(
     sequenced = key_table.is_sequenced(key)
     if sequenced and not _SEQUENCED.fullmatch(key):
         raise InvalidKey
-    for stored_key, entry, stored, response, name in _lookup(session, key, sequenced=sequenced):
+    rows = _lookup(session, key, sequenced=sequenced)
+    if rows is None:
+        return None
+    for stored_key, entry, stored, response, name in rows:
         if user and name and user != name:
             raise InvalidKey
         if stored_key < key:
@@ -89,16 +90,16 @@ def find(
     return None
 
 
-def _lookup(session: Connection, key: str, *, sequenced: bool) -> list[Any]:
-    """Return the record of a key, or the newest record of its client: at most one row."""
+def _lookup(session: Connection, key: str, *, sequenced: bool) -> list[Any] | None:
+    """Return the record of a key, or the newest record of its client; None if there is no table.
+
+    ``store`` creates the table, after the quota has been checked.
+    """
     query = (_NEWEST_OF_CLIENT, key_table.client_range(key)) if sequenced else (_RECORD, (key,))
-    rows: list[Any]
     try:
-        rows = session.execute(*query).fetchall()
+        return list(session.execute(*query))
     except apsw.SQLError:  # there is no table yet, or it is that of an earlier release
-        KeyTable.load(session, KEPT_ENTRIES)
-        rows = session.execute(*query).fetchall()
-    return rows
+        return list(session.execute(*query)) if adopt(session) else None
 
 
 def store(
@@ -131,14 +132,21 @@ def _replace_in_place(session: Connection, record: tuple[str, int, bytes, bytes,
     if len(response) > key_table.SMALL_RESPONSE_BYTES or not key_table.is_sequenced(key):
         return False
     values = *record, *key_table.client_range(key), key_table.SIZE_STEP_BYTES
-    session.execute(_REPLACE_IN_PLACE, values)
+    try:
+        session.execute(_REPLACE_IN_PLACE, values)
+    except apsw.SQLError:  # there is no table yet
+        return False
     return bool(session.changes())
 
 
-def adopt(session: Connection) -> None:
-    """Take over the records that a leader of an earlier release has written, if there are any."""
-    if session.execute("SELECT 1 FROM sqlite_schema WHERE name = '_dqlite_requests'").fetchall():
-        KeyTable.load(session, KEPT_ENTRIES)
+def adopt(session: Connection) -> bool:
+    """Take over what a leader of an earlier release has written; return whether a table exists."""
+    if not session.execute(
+        "SELECT 1 FROM sqlite_schema WHERE name = '_dqlite_requests'"
+    ).fetchall():
+        return False
+    KeyTable.load(session, KEPT_ENTRIES)
+    return True
 
 
 def stored_bytes(session: Connection) -> int:

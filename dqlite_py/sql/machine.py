@@ -157,7 +157,7 @@ class SqlMachine:
         if command.idempotency_key:
             said = pb.ExecuteRequest(statements=command.statements)
             wanted = keys.fingerprint(said.SerializeToString(deterministic=True))
-            known = keys.find(session, command.idempotency_key, self._newest, wanted, asked.user)
+            known = keys.find(session, command.idempotency_key, wanted, asked.user)
             if known is not None:
                 return _repeated(*known, may_read=asked.may_read)
         self._require_unchanged(command)

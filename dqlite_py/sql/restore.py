@@ -260,7 +260,7 @@ def _replacement(
     newest = database.newest_frames
     if key:
         fingerprint = upload.digest.digest()
-        if (known := keys.find(session, key, newest, fingerprint, user)) is not None:
+        if (known := keys.find(session, key, fingerprint, user)) is not None:
             return Outcome(pb.ExecuteResponse(), writes=False, repeats=known[0]), None
         keys.store(session, key, newest, fingerprint, b"", user)
     if upload.begin.HasField("expected_version") and upload.begin.expected_version != 2 * newest:

@@ -29,7 +29,7 @@ from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import ReplicaPort, Session
 from dqlite_py.replica.export import DatabaseCopy
-from dqlite_py.sql import reads, values
+from dqlite_py.sql import keys, reads, values
 from dqlite_py.sql.access import (
     Freshness,
     may_read,
@@ -196,14 +196,14 @@ class SqlService:
         self, request: pb.ExecuteRequest, caller: Caller | None, size_bytes: int
     ) -> pb.ExecuteResponse:
         """Run a request on this member, the leader."""
-        database, sees_rows = request.database, True
+        database, sees_rows, user = request.database, True, ""
         if not self._book.is_off:
             state = await self._book.known()
             require_write(state, caller, database)
-            sees_rows = may_read(state, caller, database)
+            sees_rows, user = may_read(state, caller, database), keys.owner(state, caller)
         tenant = tenant_of(caller, database)
         work = Work(request.timeout_ms, self._limits.statements_s, tenant=tenant.name)
-        asked = Asked(request, work, sees_rows, self._kept_bytes(request.statements))
+        asked = Asked(request, work, sees_rows, self._kept_bytes(request.statements), user=user)
         asked.memory = memory = self.admission.memory_for_write(tenant)
         named = database, request.idempotency_key
         if named[1]:

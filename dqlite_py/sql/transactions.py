@@ -89,6 +89,7 @@ class _Open:
     packs_rows: bool
     version: int  # of the database when the transaction began
     is_tentative: bool  # it ends if its first statement does not compile
+    user: str = ""  # the owner of its idempotency record
     writes: bool = False
     tables: Tables = NONE  # that it may have changed
 
@@ -209,7 +210,8 @@ class Transactions:
                 self._forget(gone)
             grant = write_grant(self._book, who, asked.database, partial(self._abandon, number))
             sees_rows, tenant = may_read(state, who, asked.database), tenant_of(who, asked.database)
-            response = await self._begun(number, asked, sees_rows, grant, tenant)
+            user = keys.owner(state, who)
+            response = await self._begun(number, asked, sees_rows, grant, tenant, user)
         finally:
             self._wanted.discard(number)
             opened = self._open.get(number)
@@ -238,13 +240,14 @@ class Transactions:
         sees_rows: bool,
         grant: Grant,
         tenant: Tenant,
+        user: str,
     ) -> pb.TransactResponse:
         held = await self._hold(asked, tenant)
         newest, known = held.database.newest_frames, None
         try:
             if asked.idempotency_key:
                 known = await held.run(
-                    lambda session: keys.find(session, asked.idempotency_key, newest, b"")
+                    lambda session: keys.find(session, asked.idempotency_key, b"", user)
                 )
             grant.check()
             if number not in self._wanted:
@@ -267,6 +270,7 @@ class Transactions:
             asked.packs_rows,
             2 * newest,
             asked.implicit,
+            user=user,
         )
         assert isinstance(held.machine, SqlMachine)
         holds = bool(asked.reads) and held.machine.changes.hold(asked.reads)
@@ -347,7 +351,7 @@ class Transactions:
                     assert isinstance(found.held.machine, SqlMachine)
                     found.held.machine.see_schema(session)
                 if found.key:
-                    keys.store(session, found.key, database.newest_frames, b"", b"")
+                    keys.store(session, found.key, database.newest_frames, b"", b"", found.user)
             except DEFECTS as error:
                 raise defect(error) from error
             return Outcome(pb.ExecuteResponse(), found.writes or bool(found.key), found.tables)

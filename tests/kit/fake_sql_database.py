@@ -86,7 +86,7 @@ class FakeDatabase:
 
     def is_known(self, key: str) -> bool:
         """Tell whether a transaction with this key has been committed."""
-        return keys.find(self._session, key, self.entry, b"") is not None
+        return keys.find(self._session, key, b"") is not None
 
     def remember(self, key: str) -> None:
         """Write down that the open transaction is committed under this key."""

@@ -1,0 +1,264 @@
+"""Idempotency records under random requests, duplicates, floods, rollbacks and older leaders.
+
+The model is the list of requests that have taken effect. An older leader runs the module
+``sql/keys.py`` of the second release on the same table; that of the first differs in an import.
+"""
+
+from __future__ import annotations
+
+import random
+import runpy
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any, NamedTuple
+
+import apsw
+import pytest
+
+from dqlite_py.errors import DqliteError, OutcomeUnknown
+from dqlite_py.sql import key_table, keys
+from dqlite_py.sql.key_table import KeyTable
+from jepsen.nodes.released import SECOND
+from tests.kit.released import released_source
+
+KEPT_ENTRIES, RECORD_BYTES, RESPONSE_BYTES = 150, 6_000, 100_000
+USERS = ("alice", "bob", "carol")
+
+
+class Request(NamedTuple):
+    key: str
+    user: str
+    response: bytes
+    is_commit: bool
+    client: str = ""  # of a sequenced key
+    number: int = 0
+
+    @property
+    def fingerprint(self) -> bytes:
+        return b"" if self.is_commit else keys.fingerprint(self.key.encode())
+
+
+@pytest.fixture(scope="module")
+def released() -> Iterator[dict[str, Any]]:
+    """The globals of the released module, whose errors must not replace today's on the wire."""
+    registry = dict(DqliteError.registry)
+    DqliteError.registry.clear()
+    module = runpy.run_path(str(released_source(SECOND) / "dqlite_py/sql/keys.py"))
+    DqliteError.registry.update(registry)
+    module["find"].__globals__["KEPT_ENTRIES"] = KEPT_ENTRIES
+    yield module
+    DqliteError.registry.update(registry)
+
+
+@pytest.fixture
+def session(monkeypatch: pytest.MonkeyPatch) -> Iterator[apsw.Connection]:
+    monkeypatch.setattr(keys, "KEPT_ENTRIES", KEPT_ENTRIES)
+    monkeypatch.setattr(key_table, "MAX_RECORD_BYTES", RECORD_BYTES)
+    monkeypatch.setattr(key_table, "MAX_RESPONSE_BYTES", RESPONSE_BYTES)
+    with closing(apsw.Connection(":memory:")) as connection:
+        connection.execute("PRAGMA auto_vacuum = INCREMENTAL; CREATE TABLE t(a)")
+        yield connection
+
+
+class Leader:
+    """Runs requests as the writer does: each in a savepoint, several in one log entry."""
+
+    def __init__(self, session: apsw.Connection, released: dict[str, Any]) -> None:
+        self.session, self.released = session, released
+        self.is_older = False
+        self.newest = 1
+        self.has_written = False
+        self.executed: set[str] = set()
+        self.highest: dict[str, int] = {}  # the number that each client has executed
+
+    @property
+    def is_adopted(self) -> bool:
+        """Whether today's version has written to the table. Until then nothing keeps the order."""
+        return bool(self.session.execute("SELECT 1 FROM sqlite_schema WHERE type = 'trigger'").get)
+
+    def end_entry(self, entries: int = 1) -> None:
+        if self.has_written:
+            self.newest, self.has_written = self.newest + entries, False
+
+    def plain(self, name: str, user: str = "alice", response: bytes = b"ok") -> Request:
+        return Request(f"{2 * self.newest}:{name}", user, response, is_commit=False)
+
+    def deliver(self, request: Request, *, is_undone: bool = False) -> str:
+        """Return what happened to one copy of a request, after checking it against the model."""
+        if request.is_commit:
+            self.end_entry()  # a commit has an entry of its own
+        self.session.execute("SAVEPOINT request")
+        try:
+            outcome = self._run(request)
+        except (OutcomeUnknown, apsw.ConstraintError):
+            outcome = "unknown"
+        except self.released["InvalidKey"]:  # how an older leader reports an evicted response
+            outcome = "unknown"
+        if outcome == "unknown" or is_undone:
+            self.session.execute("ROLLBACK TO request")
+        elif outcome == "executed":
+            assert request.key not in self.executed, "it ran twice"
+            highest = self.highest.get(request.client, 0)
+            assert request.number >= highest or not self.is_adopted, "it overtook a later one"
+            self.executed.add(request.key)
+            self.highest[request.client] = max(highest, request.number)
+            self.has_written = True
+        self.session.execute("RELEASE request")
+        if request.is_commit:
+            self.end_entry()
+        return outcome
+
+    def _run(self, request: Request) -> str:
+        session, key, fingerprint = self.session, request.key, request.fingerprint
+        if self.is_older:
+            known = self.released["find"](session, key, self.newest, fingerprint)
+        else:
+            known = keys.find(session, key, fingerprint, request.user)
+        if known is not None:
+            assert key in self.executed
+            assert known[1] == request.response
+            return "repeated"
+        if request.is_commit and request.number >= self.highest.get(request.client, 0):
+            assert key not in self.executed, "a driver would conclude that it was not committed"
+        record = key, self.newest, fingerprint, request.response
+        if self.is_older:
+            self.released["store"](session, *record)
+        else:
+            keys.store(session, *record, request.user, tidies=not self.has_written)
+        return "executed"
+
+
+def new_request(rng: random.Random, leader: Leader, clients: list[Request]) -> Request:
+    is_commit = rng.random() < 0.15
+    size = 0 if is_commit else rng.choice((5, 5, 5, 70, 300, 5_000, 40_000))
+    response = rng.randbytes(size)
+    user, name = rng.choice(USERS), rng.randbytes(16).hex()
+    if rng.random() < 0.4:
+        padding = "x" * (0 if is_commit else rng.choice((0, 0, 0, 900)))
+        return leader.plain(name + padding, user, response)._replace(is_commit=is_commit)
+    place = rng.randrange(len(clients) + 1) if rng.random() < 0.7 else len(clients)
+    if place == len(clients):
+        clients.append(Request("", user, b"", False, f"{2 * leader.newest}:seq:{name}:"))
+    last = clients[place]
+    number = last.number + 1
+    key = f"{last.client}{number:016x}"
+    clients[place] = request = Request(key, last.user, response, is_commit, last.client, number)
+    del clients[:-12]
+    return request
+
+
+def assert_accounting_is_exact(session: apsw.Connection) -> None:
+    def sizes(table: KeyTable) -> dict[Any, int]:
+        return {name: pool.size_bytes for name, pool in table.pools.items() if pool.size_bytes}
+
+    with session:
+        table = KeyTable.load(session, KEPT_ENTRIES)
+        saved, saved_bytes = sizes(table), table.size_bytes
+        session.execute("SAVEPOINT recount")
+        table.adopt(KEPT_ENTRIES)
+        session.execute("ROLLBACK TO recount; RELEASE recount")
+    assert saved == sizes(table)
+    assert abs(saved_bytes - table.size_bytes) <= 3 * 4096
+
+
+SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 200))]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_request_runs_twice_or_after_a_later_one(
+    session: apsw.Connection, released: dict[str, Any], seed: int
+) -> None:
+    rng, leader = random.Random(seed), Leader(session, released)
+    has_older_leaders = leader.is_older = seed % 2 == 1
+    clients: list[Request] = []
+    sent: list[Request] = []
+    outcomes: Counter[str] = Counter()
+    for step in range(2500):
+        if rng.random() < 0.5 or not sent:
+            sent.append(new_request(rng, leader, clients))
+            if rng.random() < 0.85:  # or else it is delayed
+                outcomes[leader.deliver(sent[-1], is_undone=rng.random() < 0.05)] += 1
+        else:
+            recent = sent[-rng.choice((3, 40, 400, len(sent))) :]
+            outcomes[leader.deliver(rng.choice(recent))] += 1
+        if rng.random() < 0.4:
+            leader.end_entry(rng.choice((1,) * 60 + (100, 400)))
+        if has_older_leaders and rng.random() < 0.01:
+            leader.end_entry()
+            leader.is_older = not leader.is_older
+        if not leader.is_older and step % 50 == 0:
+            assert_accounting_is_exact(session)
+            leader.end_entry()
+            assert leader.deliver(leader.plain(f"new{step}")) == "executed"
+        if not has_older_leaders:
+            assert session.pragma("page_count") * 4096 < 3 * (RECORD_BYTES + RESPONSE_BYTES)
+    assert min(outcomes[kind] for kind in ("executed", "repeated", "unknown")) > 100, outcomes
+
+
+def sequenced(client: int, number: int, user: str = "alice", response: bytes = b"ok") -> Request:
+    prefix = f"2:seq:{client:032x}:"
+    return Request(f"{prefix}{number:016x}", user, response, False, prefix, number)
+
+
+def test_a_client_has_one_record_however_much_it_writes(session: Any, released: Any) -> None:
+    leader = Leader(session, released)
+    for number in range(1, 500):
+        leader.deliver(sequenced(1, number, response=bytes(number * 37 % 700)))
+        leader.end_entry()
+    assert session.execute("SELECT count(*) FROM _dqlite_requests WHERE key GLOB '2:*'").get == 1
+    assert keys.stored_bytes(session) <= 3 * 4096
+
+
+@pytest.mark.parametrize("response_bytes", [2, 1_000, 30_000])
+@pytest.mark.parametrize(
+    ("user", "is_sequenced"), [("bob", False), ("bob", True), ("alice", False)]
+)
+def test_a_flood_evicts_its_own_records(
+    session: Any, released: Any, user: str, is_sequenced: bool, response_bytes: int
+) -> None:
+    leader, response = Leader(session, released), bytes(response_bytes)
+    victim, unsent = sequenced(0, 1, response=response), sequenced(1, 1)
+    leader.deliver(victim)
+    flood = []
+    for number in range(2, 300):
+        request = leader.plain(str(number), user, response)
+        if is_sequenced:
+            request = request._replace(key=f"{2 * leader.newest}:seq:{number:032x}:{1:016x}")
+        flood.append(request)
+        assert leader.deliver(request) == "executed"
+        if number % 5 == 0:
+            leader.end_entry()
+    assert leader.deliver(flood[0]) == "unknown"
+    assert leader.deliver(flood[-1]) == "repeated"
+    assert (leader.deliver(victim), leader.deliver(unsent)) == ("repeated", "executed")
+
+
+def test_a_record_is_only_for_its_user(session: Any, released: Any) -> None:
+    leader = Leader(session, released)
+    for request in (leader.plain("key"), sequenced(1, 1)):
+        leader.deliver(request)
+        with pytest.raises(keys.InvalidKey):
+            leader.deliver(request._replace(user="bob"))
+    with pytest.raises(keys.InvalidKey):
+        leader.deliver(sequenced(1, 2, "bob"))
+
+
+def test_the_table_of_a_release_shrinks_in_steps(session: Any, released: Any) -> None:
+    leader = Leader(session, released)
+    leader.is_older = True
+    old = [leader.plain(str(number), response=bytes(40_000)) for number in range(250)]
+    for request in old:
+        leader.deliver(request)
+    leader.end_entry()
+    leader.is_older = False
+    keys.adopt(session)
+    assert keys.stored_bytes(session) > 10_000_000
+    pages = [session.pragma("page_count")]
+    for number in range(1, 15):
+        leader.deliver(sequenced(1, number))
+        leader.end_entry()
+        pages.append(session.pragma("page_count"))
+    assert pages[-1] * 4096 < 2 * RESPONSE_BYTES
+    assert pages[0] - pages[1] < 1024  # a transaction above 4 MiB would rule out a downgrade
+    assert {leader.deliver(request) for request in old} <= {"unknown", "repeated"}
