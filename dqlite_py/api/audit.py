@@ -170,8 +170,8 @@ class Trail:
 
     def record(self, event: str, outcome: Outcome, fields: Fields, is_change: bool = False) -> None:
         """Write the line."""
-        who = {"user": self.user, "client": self._client}
-        self._audit.record(event, outcome, is_change=is_change, **who, **fields)
+        user, client = self.user, self._client
+        self._audit.record(event, outcome, user=user, client=client, is_change=is_change, **fields)
 
     def record_end(
         self,

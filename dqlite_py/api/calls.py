@@ -35,6 +35,8 @@ SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 DEFRAGMENT = "/etcdserverpb.Maintenance/Defragment"
 # Calls that read or rewrite the whole database: etcd shows how long each of them takes.
 LONG_CALLS = {HASH: HASH_S, HASH_KV: HASH_S, SNAPSHOT: HASH_S, DEFRAGMENT: LONG_SECONDS}
+# Never counted as slow: bcrypt is slow by design, and anybody can lengthen its queue.
+AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 USUAL = ObservingConfig()
 LATE = "context deadline exceeded"
 MOST_TOLD_A_SECOND = 10  # of slow calls
@@ -75,7 +77,7 @@ class Calls:
             self.long_s[path].observe(taken_s)
         if self._handling_s:
             self._handling_s[path].observe(taken_s)
-        if taken_s > self._slow_s and self._methods[path] is Kind.UNARY:
+        if taken_s > self._slow_s and self._methods[path] is Kind.UNARY and path != AUTHENTICATE:
             self.slow += 1
             self._tell_slow(path, code, taken_s, client)
 

@@ -81,7 +81,7 @@ class SignedTokens:
                 options={"verify_exp": False, "verify_aud": False, "verify_iss": False},
             )
         except (jwt.PyJWTError, ValueError) as error:
-            log.info("a token is refused", extra={"reason": str(error)})
+            log.debug("a token is refused", extra={"reason": str(error)})
             raise InvalidAuthToken from None
         name, revision = claims.get("username"), _number(claims.get("revision"))
         if not isinstance(name, str) or revision is None:

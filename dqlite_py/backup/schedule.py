@@ -22,6 +22,7 @@ from dqlite_py.config import SnapshotConfig
 from dqlite_py.errors import DqliteError, Fatal
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock
+from dqlite_py.system import audit
 
 RETRY_MIN_S: Final = 2.0
 RETRY_MAX_S: Final = 300.0
@@ -216,6 +217,7 @@ class Scheduler:
         self._health.snapshot_took_s = self._clock.now_s() - began_s
         fields = {"path": path, "revision": manifest.revision, "index": manifest.origin.index}
         log.info("stale snapshot saved" if stale else "snapshot saved", extra=fields)
+        audit.write("snapshot.save")
 
     async def _prune(self, inventory: Inventory) -> None:
         """Apply retention. A failure is not retried, because that would save another snapshot."""

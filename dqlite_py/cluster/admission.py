@@ -51,6 +51,7 @@ from dqlite_py.replica.catalog import unpack_member
 from dqlite_py.replica.contract import Member, ReplicaPort
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock, Stream, until_next
+from dqlite_py.system import audit
 
 log = logging.getLogger(__name__)
 
@@ -480,6 +481,7 @@ class VisitService:
             )
         if answer.refusal:
             return ["refused", answer.refusal, answer.retry]
+        audit.write("member.join", member_name=visitor.name, member=f"{answer.member_id:x}")
         return [
             "entered",
             answer.cluster_id,
@@ -612,6 +614,7 @@ class Promoter:
             # Looked at again in the next round, on whichever member leads then.
             return str(error)
         log.info("learner promoted", extra={"learner": f"{member.id:x}"})
+        audit.write("member.promote", member=f"{member.id:x}")
         return ""
 
     async def _let_go(self, member: Member) -> None:
@@ -622,6 +625,7 @@ class Promoter:
             log.info("learner not removed", extra=_about(member, str(error)))
         else:
             log.warning("learner removed", extra=_about(member, why))
+            audit.write("member.remove", member=f"{member.id:x}")
 
 
 def _about(member: Member, reason: str) -> dict[str, str]:

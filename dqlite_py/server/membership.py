@@ -31,6 +31,7 @@ from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 from dqlite_py.server.kind import mark_kind, require_kind
 from dqlite_py.server.tls import Security, secure
+from dqlite_py.system import audit
 from dqlite_py.system.listening import Place, require_free
 
 T = TypeVar("T")
@@ -215,6 +216,8 @@ async def _begin(
     mark_kind(datadir, witness=config.join.witness)
     store(datadir, disk, beginning)
     restore.settle(datadir, disk)
+    if staged is not None and beginning.manifest.index:
+        audit.write("cluster.restore", cluster=f"{beginning.identity.cluster_id:x}")
     _tell(beginning)
     return beginning
 
@@ -285,6 +288,7 @@ def _stored_token(datadir: DataDir) -> Token:
         raise CorruptFile(path=datadir.token_path, detail="the cluster's token is missing")
     former = load_former(datadir.path)
     if former is not None:
+        audit.write("token.rotate")
         log.warning(
             "the former secret is accepted too",
             extra={"remedy": "once all members have the new one, run `dqlite-py token forget`"},

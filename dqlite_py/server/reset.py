@@ -19,6 +19,7 @@ from dqlite_py.seams import Disk
 from dqlite_py.server.log_time import log_time_kept
 from dqlite_py.server.survivors import Probe, Prober, State, objection_to_reset
 from dqlite_py.server.tls import Security
+from dqlite_py.system import audit
 from dqlite_py.system.network import TcpNetwork
 
 
@@ -100,6 +101,7 @@ async def reset_alone(
         raise StartRefused(reason=objection)
     resets.reset(datadir, disk, secrets.token_bytes)
     assert datadir.identity is not None
+    audit.write("cluster.reset", cluster=f"{datadir.identity.cluster_id:x}")
     return Reset(survivor, utc(written_s), datadir.identity.cluster_id, probes)
 
 

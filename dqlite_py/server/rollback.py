@@ -27,6 +27,7 @@ from dqlite_py.server.reset import probe_others, utc
 from dqlite_py.server.restore_source import backup_of
 from dqlite_py.server.survivors import label_of, objection_to_rollback
 from dqlite_py.server.tls import Security
+from dqlite_py.system import audit
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +67,7 @@ async def roll_back(
             *_describe_cluster(datadir, cluster_id, others, aside),
         ]
         rollback.commit(datadir, Record(cluster_id, aside, request, report))
+    audit.write("cluster.restore", cluster=f"{cluster_id:x}")
     return report
 
 

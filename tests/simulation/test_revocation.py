@@ -15,12 +15,13 @@ import pytest
 
 from dqlite_py.api.routes import Call, Kind
 from dqlite_py.auth.refusals import InvalidAuthToken, PermissionDenied, WrongPassword
+from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.system import audit
 from dqlite_py.system.log_fields import fields_of
 from tests.kit.served_cluster import ServedCluster
-from tests.kit.sim_scenes import leader_of, outcome_of, play
+from tests.kit.sim_scenes import leader_of, outcome_of, play, slow_down
 from tests.kit.sql_cluster import plain, statement
 from tests.kit.users import READ, READWRITE, WRITE, add_user, grant, grant_role
 
@@ -68,8 +69,11 @@ class Stream:
         """Return the next response, or the error that ended the call."""
         return await self._responses.get()
 
+    def send(self, request: Any) -> None:
+        self._requests.put_nowait(request)
+
     async def exchange(self, **request: Any) -> Any:
-        self._requests.put_nowait(pb.TransactRequest(**request))
+        self.send(pb.TransactRequest(**request))
         return await self.receive()
 
     async def close(self) -> None:
@@ -407,5 +411,57 @@ def test_streams_of_keys_end_with_the_role(tmp_path: Path, method: str, message:
         await scene.call("root", "Auth/UserRevokeRole", revocation)
         async with asyncio.timeout(SETTLE_S):
             assert isinstance(await stream.receive(), PermissionDenied)
+
+    play(tmp_path, run, size=1, kind=ServedCluster)
+
+
+def test_a_write_that_waits_for_the_writer_is_not_run_after_a_revocation(tmp_path: Path) -> None:
+    async def run(cluster: Any) -> None:
+        scene = Scene(cluster, 1)
+        await scene.set_up()
+        await scene.start("SQL/Transact", "ann", "one")
+        insert = pb.ExecuteRequest(
+            database="one", statements=[statement("INSERT INTO t VALUES(1)")]
+        )
+        waiting = [
+            scene.call("ann", "SQL/Execute", insert),
+            Stream(
+                cluster.members[0],
+                "SQL/Transact",
+                pb.TransactRequest(begin={"database": "one"}),
+                scene.call_of("ann"),
+            ).receive(),
+        ]
+        outcomes = asyncio.gather(*waiting, return_exceptions=True)
+        await asyncio.sleep(SETTLE_S)
+        await scene.grant("ann", "one", READ)
+        assert [type(outcome) for outcome in await outcomes] == [PermissionDenied] * 2
+        assert await scene.as_root("one", "SELECT a FROM t") == []
+        await scene.close("SQL/Transact")
+
+    play(tmp_path, run, size=1, kind=ServedCluster)
+
+
+def test_a_revocation_during_the_commit_of_a_restore_stops_it(tmp_path: Path) -> None:
+    async def run(cluster: Any) -> None:
+        scene, (member,) = Scene(cluster, 1), cluster.members
+        await scene.set_up()
+        empty = await member.call(
+            "SQL/Backup", pb.BackupRequest(database="two"), scene.tokens["ann"]
+        )
+        await scene.as_root("one", "INSERT INTO t VALUES(1)")
+        await scene.start("SQL/Restore", "ann", "one")
+        stream = scene.running["SQL/Restore", "one"].stream
+        stream.send(pb.RestoreRequest(data=empty.data))
+        assert (await stream.receive()).received_bytes
+        slow_down(member, "scratch", 1.0)
+        stream.send(pb.RestoreRequest(commit={"sha256": empty.sha256}))
+        await asyncio.sleep(SETTLE_S)
+        await scene.grant("ann", "one", READ)
+        outcome = await stream.receive()
+        assert isinstance(outcome, Refused), outcome
+        assert outcome.code is Code.ABORTED
+        await asyncio.sleep(5.0)
+        assert await scene.as_root("one", "SELECT a FROM t") == [1]
 
     play(tmp_path, run, size=1, kind=ServedCluster)
