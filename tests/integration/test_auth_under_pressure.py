@@ -17,6 +17,8 @@ from typing import Any
 import pytest
 
 from dqlite_py.api.gateway import METHODS, READ_METHODS
+from dqlite_py.cluster import rotation
+from dqlite_py.cluster.tokens import Token
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.redaction import WITHHELD
@@ -357,3 +359,24 @@ def test_a_browser_writes_only_from_the_servers_own_origin(open_server: ServerPr
                 == ["fulfilled"] * 2
             )
     assert [exists(open_server, key) for key in pages] == [False, True]
+
+
+# --- events of the server itself ------------------------------------------------------------------
+@pytest.mark.long
+def test_a_join_a_reset_and_a_token_rotation_are_audited() -> None:
+    with Cluster(size=2, options=Options(extra=FLAGS)) as cluster:
+        cluster.start().wait_voters()
+        first, second = cluster.members
+        (joined,) = [line for line in audit_lines(first, "member.join") if line["outcome"] == "ok"]
+        assert (joined["member_name"], joined["client"]) == (second.address.name, "127.0.0.1")
+        eventually(lambda: audit_lines(first, "member.promote"), "the promotion is logged")
+        second.kill()
+        first.kill()
+        first.start(command=[*first.command, "--force-new-cluster"])
+        assert len(audit_lines(first, "cluster.reset")) == 1
+        assert not audit_lines(first, "token.rotate")
+        token = Token.generate(os.urandom)
+        rotation.rotate(str(first.address.data_dir), token)
+        first.restart()
+        assert len(audit_lines(first, "token.rotate")) == 1
+        assert token.text.encode() not in first.log()
