@@ -48,7 +48,7 @@ JOIN_LIMIT_S = 30.0
 SERVICE_LIMIT_S = 30.0
 """How long the next fault waits for a cluster that works; with six cells on two cores, servers that
 were all killed need up to 17 s to start."""
-EXPECTED_ENDS = frozenset({"disk-full", "corrupt", "corrupt-db"})
+EXPECTED_ENDS = frozenset({"corrupt", "corrupt-db"})
 """Nemeses under which a server may end by itself: going on would be the fault."""
 
 

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 from jepsen.nemesis.kill import Kill
 from jepsen.nemesis.nemesis import Nemesis, names
-from jepsen.nodes.equipment import Needs, free_bytes
+from jepsen.nodes.equipment import Needs, fill
 from jepsen.nodes.process import NodeProcess
 
 SYNC_DELAYS_MS = (20, 100, 500)
 FILLER = "filler"
 SNAPSHOT_COUNT = 40
-CHUNK = b"\0" * (1 << 20)
 
 
 class DiskFull(Nemesis):
-    """Fills the disks of a minority to the last byte, then frees them and restarts who ended.
+    """Fills the disks of a minority or of all members, then frees them. No server may exit.
 
     Logs are written into space reserved before, so checkpoints must be frequent to be hit.
     """
@@ -27,25 +24,14 @@ class DiskFull(Nemesis):
     needs = Needs(small_disk=True, snapshot_count=SNAPSHOT_COUNT)
 
     def start(self) -> Any:
-        chosen = self.minority()
+        chosen = self.random.choice([self.minority(), self.cluster.nodes])
         for node in chosen:
-            _fill(node.address.data_dir / FILLER)
+            fill(node.address.data_dir / FILLER)
         return names(chosen)
 
     def stop(self) -> Any:
-        down = []
         for node in self.cluster.nodes:
             (node.address.data_dir / FILLER).unlink(missing_ok=True)
-            if not node.running:
-                down.append(node)
-                node.start()
-        return {"had ended": names(down)}
-
-
-def _fill(path: Path) -> None:
-    with suppress(OSError), path.open("ab", buffering=0) as file:
-        while True:
-            file.write(CHUNK[: max(1, min(len(CHUNK), free_bytes(path.parent)))])
 
 
 class SlowSync(Nemesis):

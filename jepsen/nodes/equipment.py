@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import subprocess
@@ -22,6 +23,7 @@ from jepsen.nodes.process import NodeProcess
 from jepsen.nodes.products import Product
 
 SMALL_DISK_BYTES = 192 * 1024 * 1024
+BLOCK_BYTES = 4096
 NO_CERTIFICATES = "without TLS there are no certificates"
 WRITES_LOST = "it loses acknowledged writes, and only `prefix` and `rewind` know which may be gone"
 NO_BACKUPS = "it is about archived changes, which only `rewind` has"
@@ -141,6 +143,20 @@ def mount_small_disk(directory: Path, ledger: Ledger) -> None:
 def free_bytes(directory: Path) -> int:
     """Return the free space of the file system that holds a directory."""
     return shutil.disk_usage(directory).free
+
+
+def fill(path: Path) -> None:
+    """Extend a file until its file system has no free block."""
+    with path.open("ab") as file:
+        step_bytes = free_bytes(path.parent)
+        while step_bytes >= BLOCK_BYTES:
+            try:
+                os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, step_bytes)
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
+                step_bytes //= 2
+            step_bytes = min(step_bytes, free_bytes(path.parent))
 
 
 Record = Callable[[str, object], None]

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import signal
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
-from jepsen.nodes.equipment import free_bytes
+from jepsen.nodes.equipment import fill, free_bytes
 from jepsen.nodes.ledger import Ledger
 from jepsen.nodes.process import NodeProcess
 from jepsen.noisy.accounts import ROOT
@@ -19,7 +17,6 @@ from jepsen.noisy.memory import MemoryCgroup, NoCgroup, take_peak_bytes
 from jepsen.noisy.sandbox import mount_disk
 
 SAMPLE_INTERVAL_S = 0.2
-BLOCK_BYTES = 4096
 
 
 @dataclass
@@ -83,20 +80,6 @@ class Machine:
         with self._lock:
             self.is_filling = False
             (self.disk / "filler").unlink(missing_ok=True)
-
-
-def fill(path: Path) -> None:
-    """Extend a file until its file system has no free block."""
-    with path.open("ab") as file:
-        step_bytes = free_bytes(path.parent)
-        while step_bytes >= BLOCK_BYTES:
-            try:
-                os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, step_bytes)
-            except OSError as error:
-                if error.errno != errno.ENOSPC:
-                    raise
-                step_bytes //= 2
-            step_bytes = min(step_bytes, free_bytes(path.parent))
 
 
 @contextmanager

@@ -14,7 +14,9 @@ from jepsen.noisy.senders import OK
 BUSY_S = 1.0
 """A request that takes this long has occupied the server or waited in its queue."""
 MIN_CONNECTIONS = {"idle connections": 3000, "unfinished uploads": 600}
-MIN_LOGINS = 10
+FINITE_PHASES = ("huge-rows", "many-parameters", "huge-transactions")
+"""Their statements cost most when they return or commit, so each must be run to its end once."""
+MIN_LOGINS = 30
 FULL_BYTES = 64 * 1024
 DISK_FULL = re.compile(r"disk is full|no space|space exceeded", re.IGNORECASE)
 INVALID = re.compile(
@@ -37,6 +39,8 @@ def missing_pressure(
         for name in sorted({f"{attack.name} over {transport}" for transport in attack.transports})
         if (reason := _statement_fault(attack, tallies[name]))
     ]
+    if phase in FINITE_PHASES:
+        missing += _unfinished(phase, tallies)
     parts = phases.parts(phase)
     if phases.CONNECTIONS in parts:
         missing += _too_few_connections(tallies)
@@ -54,15 +58,21 @@ def missing_pressure(
 
 
 def _statement_fault(attack: phases.Attack, tally: Tally) -> str | None:
-    outcomes = [text for text in tally["outcomes"] if not UNDELIVERED.search(text)]
+    outcomes = tally["outcomes"]
     for text in outcomes:
         if INVALID.search(text) or (DENIED.search(text) and GUEST not in attack.users):
             return f"the request is wrong: {text}"
     if (attack.endless or attack.unread) and OK in outcomes and attack.sql != phases.BACKUP:
         return "the statement came to an end"
-    if not outcomes and tally["longest_s"] < BUSY_S:
+    if not _has_reached_a_server(tally):
         return "no request has reached a server"
     return None
+
+
+def _unfinished(phase: str, tallies: Mapping[str, Tally]) -> Iterator[str]:
+    for attack in phases.attacks(phase):
+        if not any(tallies[f"{attack.name} over {way}"]["outcomes"] for way in attack.transports):
+            yield f"{attack.name}: no request has succeeded or been refused"
 
 
 def _too_few_connections(tallies: Mapping[str, Tally]) -> Iterator[str]:
@@ -73,9 +83,15 @@ def _too_few_connections(tallies: Mapping[str, Tally]) -> Iterator[str]:
 
 
 def _too_few_logins(tallies: Mapping[str, Tally]) -> Iterator[str]:
-    for name, tally in tallies.items():
-        if " logins " in name:
-            outcomes = tally["outcomes"].items()
-            responses = sum(count for text, count in outcomes if not UNDELIVERED.search(text))
-            if responses < MIN_LOGINS:
-                yield f"{name}: only {responses} of {MIN_LOGINS} got a response"
+    floods = {name: tally for name, tally in tallies.items() if " logins " in name}
+    for name, tally in floods.items():
+        if not _has_reached_a_server(tally):
+            yield f"{name}: no request has reached a server"
+    outcomes = [pair for tally in floods.values() for pair in tally["outcomes"].items()]
+    responses = sum(count for text, count in outcomes if not UNDELIVERED.search(text))
+    if responses < MIN_LOGINS:
+        yield f"only {responses} of {MIN_LOGINS} logins got a response"
+
+
+def _has_reached_a_server(tally: Tally) -> bool:
+    return tally["longest_s"] >= BUSY_S or not all(map(UNDELIVERED.search, tally["outcomes"]))
