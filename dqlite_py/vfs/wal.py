@@ -39,6 +39,7 @@ FRAME_HEADER_BYTES = 24
 NO_LIMIT = 1 << 62
 CHECKED_FRAMES: Final = 64
 LOST: Final = b""  # in place of a page that nobody here could make from the one before
+_MAP_ATTEMPTS = 100  # another thread can set the heap limit again between two of them
 TEMPORARY_BYTES_MAX = 4 << 30  # of a file in which a statement sorts
 FREED_BYTES_MAX = 8 << 20  # of a temporary file, at once
 _LOOKED_AT_ONCE: Final = 8192  # frames
@@ -749,7 +750,11 @@ class WalIndex:
     def _map_region(self) -> memoryview:
         region = len(self._numbers)
         pointer = ctypes.c_void_p()
-        result = self._shm_map(self._file, region, REGION_BYTES, 1, ctypes.byref(pointer))
+        for _ in range(_MAP_ATTEMPTS):
+            result = self._shm_map(self._file, region, REGION_BYTES, 1, ctypes.byref(pointer))
+            if result not in (apsw.SQLITE_NOMEM, apsw.SQLITE_IOERR_NOMEM):
+                break
+            apsw.hard_heap_limit(0)  # user statements filled the heap; the watchdog resets it
         if result != apsw.SQLITE_OK or not pointer.value:
             raise InvariantBroken(detail=f"wal-index region {region}: SQLite error {result}")
         raw = memoryview((ctypes.c_char * REGION_BYTES).from_address(pointer.value)).cast("B")
