@@ -31,6 +31,7 @@ from dqlite_py.cluster.tokens import TOKEN_FILE_NAME
 from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import IDENTITY_FILE, DataDir
+from dqlite_py.journal.recovery import SPARE_SUFFIX
 from dqlite_py.kv import store
 from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import PRIMARY
@@ -166,6 +167,10 @@ def _exchange(disk: Disk, data_dir: str, work: str, aside: str) -> None:
         if name in _DIRECTORIES and disk.exists(f"{data_dir}/{name}"):
             _move(disk, f"{data_dir}/{name}", f"{work}/old/{name}")
         _move(disk, f"{work}/new/{name}", f"{data_dir}/{name}")
+    if disk.exists(f"{work}/old/raft"):
+        for name in disk.listdir(f"{work}/old/raft"):
+            if name.endswith(SPARE_SUFFIX):  # spare segments and the reserve hold no data
+                disk.unlink(f"{work}/old/raft/{name}")
     if disk.exists(f"{work}/old"):
         _move(disk, f"{work}/old", f"{data_dir}/{aside}")
 

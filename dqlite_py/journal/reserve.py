@@ -65,7 +65,7 @@ class Reserve:
         # A slot gets its name last: another thread may turn it into a state file at any time.
         new = f"{self._directory}/{RESERVE_PREFIX}-new.tmp"
         for slot in self._slots:
-            if not self._disk.exists(slot):
+            if self._size_bytes(slot) < self.slot_bytes:  # a power cut may have emptied it
                 self.disk.allocate(new, self.slot_bytes)
                 self._disk.rename(new, slot)
 
@@ -82,10 +82,14 @@ class Reserve:
 
     def held_bytes(self) -> int:
         """Return the size of the ballast. Raises OSError."""
-        if not self._ballast_bytes or not self._disk.exists(self._ballast):
+        return self._size_bytes(self._ballast) if self._ballast_bytes else 0
+
+    def _size_bytes(self, path: str) -> int:
+        try:
+            with closing(self._disk.open(path)) as file:
+                return file.size()
+        except FileNotFoundError:
             return 0
-        with closing(self._disk.open(self._ballast)) as file:
-            return file.size()
 
     def release(self) -> bool:
         """Give one step of the ballast to the file system; return False if that is impossible."""
@@ -114,7 +118,7 @@ class Reserve:
         Both directories are synced, so that no crash leaves a state file that is also a slot.
         """
         for slot in self._slots:
-            if not self._disk.exists(slot):
+            if self._size_bytes(slot) < self.slot_bytes:
                 continue
             self._disk.sync_dir(self._directory)
             try:

@@ -11,12 +11,13 @@ import asyncio
 from array import array
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
-from dqlite_py.errors import CorruptFile, DiskFailed, disk_failure
+from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, disk_failure
 from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.datadir import DataDir
@@ -27,7 +28,7 @@ from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import Catalog, DatabaseRecord
 from dqlite_py.replica.contract import Machine
 from dqlite_py.replica.entries import CreateEntry
-from dqlite_py.replica.full_disk import SPACE_RETRY_S, when_space_allows
+from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.space import require_room
@@ -88,6 +89,7 @@ class DatabaseSet:
         self._files = files
         self._limits = limits
         self.generation = 0
+        self.waiting_for_space = 0  # operations on files; the applier may be behind one
         self.heals: Callable[[CorruptFile], bool] = lambda _: False  # see ``Healer.found``
         self.primary: HostedDatabase | None = None  # once it is open for SQL
         self.primary_open = asyncio.Event()
@@ -145,18 +147,26 @@ class DatabaseSet:
         return SumsFile(self._seams.disk, path)
 
     async def _when_space_allows(self, job: Callable[[], T]) -> T:
-        return await when_space_allows(partial(self._files.run, job))
+        with suppress(DiskFull):
+            return await self._files.run(job)
+        self.waiting_for_space += 1
+        try:
+            return await when_space_allows(partial(self._files.run, job))
+        finally:
+            self.waiting_for_space -= 1
 
     async def room_for_parts(self) -> None:
         """Wait while the disk is full and the virtual WALs hold twice their hard limit.
 
         Pages that find no space in an overflow file stay in memory; this bounds them.
         """
-        free_bytes = partial(self._overflow_disk.free_bytes, self._paths.path)
-        while self.wal_bytes >= 2 * self._limits.checkpoint_hard_bytes:
-            if await self._files.run(free_bytes) >= _PART_ROOM_BYTES:
-                return
-            await asyncio.sleep(SPACE_RETRY_S)
+
+        def require_space() -> None:
+            if self._overflow_disk.free_bytes(self._paths.path) < _PART_ROOM_BYTES:
+                raise DiskFull(path=self._paths.path, detail="no space for a large transaction")
+
+        if self.wal_bytes >= 2 * self._limits.checkpoint_hard_bytes:
+            await self._when_space_allows(require_space)
 
     def _undo_file(self, record: DatabaseRecord) -> UndoFile:
         path = self._paths.undo_path(self.generation, record.file_name)
@@ -345,9 +355,24 @@ class DatabaseSet:
         places. So whichever file a crash leaves there has its own base, and the log has what it
         lacks. The damaged one is kept under ``stamp``, and a few before it.
         """
-        record, seams = hosted.record, self._seams
+        record = hosted.record
         if base.last_frames == hosted.last_frames:  # else the log has what is newer
             base = replace(base, note=hosted.last_note)
+        steps = self._exchange_steps(record, received, base, sums, stamp)
+        await self._when_space_allows(partial(_resume, steps))
+        fresh = await self._host(record, base)
+        fresh.received = hosted.received
+        # Parts from before the log count only for a transaction that had not ended by then.
+        begun = [] if fresh.received is None else fresh.received.indexes
+        fresh.unfinished = begun if begun and begun[0] >= hosted.damage.kept_from else None
+        self.hosted[self.hosted.index(hosted)] = fresh
+        return fresh
+
+    def _exchange_steps(
+        self, record: DatabaseRecord, received: str, base: BaseIndex, sums: array[int], stamp: str
+    ) -> deque[Callable[[], None]]:
+        """Return the disk operations of ``exchange``, in steps that may each be repeated."""
+        seams = self._seams
         path = self.file_path(self.generation, record)
         base_path = self.base_path(self.generation, record)
         folder, directory = self.damaged_directory, self.directory(self.generation)
@@ -376,14 +401,7 @@ class DatabaseSet:
             disk.sync_dir(directory)
             seams.disk.unlink(base_path + _NEXT)
 
-        await self._when_space_allows(partial(_resume, deque([make_way, swap, tidy])))
-        fresh = await self._host(record, base)
-        fresh.received = hosted.received
-        # Parts from before the log count only for a transaction that had not ended by then.
-        begun = [] if fresh.received is None else fresh.received.indexes
-        fresh.unfinished = begun if begun and begun[0] >= hosted.damage.kept_from else None
-        self.hosted[self.hosted.index(hosted)] = fresh
-        return fresh
+        return deque([make_way, swap, tidy])
 
     async def store_base(self, hosted: HostedDatabase, base: BaseIndex) -> None:
         """Record durably that the file holds everything up to ``base`` (rule 3).

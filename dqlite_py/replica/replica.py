@@ -96,7 +96,14 @@ class Replica:
             raw, parts.applied, room, parts.membership, self._clock, tasks, warn
         )
         self._full_leader = FullLeader(
-            raw, parts.driver, parts.checkpointer, room, parts.membership, self._clock, tasks
+            raw,
+            parts.driver,
+            parts.checkpointer,
+            parts.databases,
+            parts.membership,
+            parts.space.reports,
+            self._clock,
+            tasks,
         )
 
     def _serve_others(self, parts: Parts) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from dqlite_py.errors import DiskFull
@@ -15,13 +15,15 @@ from dqlite_py.replica.full_disk import SPACE_RETRY_S
 from dqlite_py.replica.membership import Membership
 from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.read_index import AppliedIndex
+from dqlite_py.replica.space import SpaceReport
 from dqlite_py.seams import Clock, Worker, until_next
 
 if TYPE_CHECKING:  # a witness imports nothing of SQLite
     from dqlite_py.replica.checkpoints import Checkpointer
+    from dqlite_py.replica.databases import DatabaseSet
 
 _STEP_PAUSE_S: Final = 0.01
-_ALL_FULL_PAUSE_S: Final = 60.0  # between handovers to members whose disks may be full too
+_ALL_FULL_PAUSE_S: Final = 60.0  # between handovers: a used-up quota shows in no report
 _STANDS_STILL_S: Final = 3.0  # less than a request waits for consensus
 
 
@@ -163,15 +165,18 @@ class FullLeader:
         raw: RawNode,
         driver: Driver,
         checkpointer: Checkpointer,
-        room: asyncio.Event,
+        databases: DatabaseSet,
         membership: Membership,
+        reports: Callable[[], Mapping[int, SpaceReport]],
         clock: Clock,
         tasks: OwnedTasks,
     ) -> None:
+        """``reports`` returns what is known of each member's free space."""
         self._raw = raw
         self._driver = driver
+        self._reports = reports
         self._checkpointer = checkpointer
-        self._room = room
+        self._databases = databases
         self._membership = membership
         self._clock = clock
         self._tasks = tasks
@@ -182,9 +187,14 @@ class FullLeader:
         raw = self._raw
         if raw.role is not Role.LEADER:
             return
-        if self._driver.is_log_full and raw.stable_commit < raw.commit:
-            pause_s = _STANDS_STILL_S  # the others have committed without this log
-        elif self._checkpointer.lacks_space and not self._room.is_set():
+        is_blocked = self._checkpointer.lacks_space and not self._databases.room.is_set()
+        cannot_log = self._driver.is_log_full and raw.stable_commit < raw.commit
+        cannot_apply = raw.applied < raw.commit and (
+            self._databases.waiting_for_space or (is_blocked and raw.applied < raw.term_start_index)
+        )
+        if cannot_log or cannot_apply:
+            pause_s = _STANDS_STILL_S
+        elif is_blocked and not self._without_space().issuperset(self._membership.other_servers()):
             pause_s = _ALL_FULL_PAUSE_S
         else:
             return
@@ -192,8 +202,11 @@ class FullLeader:
             self._tried_s = self._clock.now_s()
             self._tasks.spawn(self._hand_over())
 
+    def _without_space(self) -> set[int]:
+        return {key for key, report in self._reports().items() if report.available_bytes <= 0}
+
     async def _hand_over(self) -> None:
-        await self._membership.lead_elsewhere(0)
+        await self._membership.lead_elsewhere(0, avoid=self._without_space())
 
 
 class StandingDisk:

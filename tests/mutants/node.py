@@ -90,7 +90,7 @@ MUTANTS: Final = (
     Mutant(
         name="checkpoint-before-commit-is-durable",
         within="Checkpointer.checkpoint",
-        old="await self._driver.make_commit_durable(index)",
+        old="await self._driver.store_commit(index)",
         new="",
         slip="a quorum has it, so it cannot be lost",
         breaks="rule 2: a commit index covering every frame is durable before the first page write",
@@ -140,12 +140,9 @@ MUTANTS: Final = (
     Mutant(
         name="segments-dropped-before-the-manifest",
         within="StateChanges.trim",
-        old="""
-            await self.store_manifest(manifest)
-            compacting = self._log_worker.run(lambda: self._storage.compact(manifest))
-        """,
+        old="await self.store_manifest(manifest)",
         new="""
-            compacting = self._log_worker.run(lambda: self._storage.compact(manifest))
+            self._log_worker.run(lambda: self._storage.compact(manifest))
             await self.store_manifest(manifest)
         """,
         slip="two steps in the wrong order",
@@ -157,12 +154,12 @@ MUTANTS: Final = (
         name="log-restarted-before-the-manifest",
         within="Installer._install",
         old="""
-            await self._changes.store_manifest(manifest)
+            await when_space_allows(partial(self._changes.store_manifest, manifest))
             await self._changes.restart_log(manifest)
         """,
         new="""
             await self._changes.restart_log(manifest)
-            await self._changes.store_manifest(manifest)
+            await when_space_allows(partial(self._changes.store_manifest, manifest))
         """,
         slip="two steps in the wrong order",
         breaks="rule 6: one manifest rename switches; only then the old log goes",

@@ -1,0 +1,156 @@
+"""The log and the state files on a disk without free space."""
+
+from __future__ import annotations
+
+import errno
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from dqlite_py.errors import DiskFailed, DiskFull
+from dqlite_py.journal import AppendBatch, RaftStorage, manifest
+from dqlite_py.journal.reserve import Reserve
+from dqlite_py.raft import Entry, EntryKind, HardState
+from tests.kit.disk import PowerCut, SimulatedDisk, no_space
+from tests.kit.log_model import DIRECTORY, LOG, START, DrivenLog, random_step, read_all
+
+_READING = ("pread", "read", "exists", "listdir", "size")
+_BALLAST_BYTES = 64 << 10
+
+
+def _disk() -> SimulatedDisk:
+    disk = SimulatedDisk(Random(1))
+    disk.capacity = 1 << 20
+    return disk
+
+
+def _fill_greedily(disk: SimulatedDisk) -> None:
+    disk.fill()
+    disk.greed = 1.0
+
+
+def _prepare(storage: RaftStorage) -> None:
+    """Make a spare, as far as there is space."""
+    try:
+        while storage.prepare():
+            pass
+    except DiskFull:
+        return
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 600))]
+)
+def test_a_write_that_lacks_space_has_no_effect(seed: int) -> None:
+    """Other writes follow the failed one, and a power cut may come at any point of them."""
+    random, disk = Random(seed), SimulatedDisk(Random(seed))
+    log = DrivenLog(disk)
+
+    def fault(operation: str, path: str) -> OSError | None:
+        is_hit = "/raft" in path and operation not in _READING and random.random() < 0.4
+        return no_space() if is_hit else None
+
+    for _ in range(60):
+        model = log.before
+        refused = [random.randbytes(random.choice((50, 900, 3000))) for _ in range(2)]
+        disk.fault = fault
+        try:
+            log.append(model.last + 1, max(model.term, 1), refused)
+        except DiskFull:
+            disk.fault = None
+            disk.evict(random.choice((0.0, 1.0)))
+            if random.random() < 0.5:
+                log.append(model.last + 1, max(model.term, 1), [b"shorter"])
+            else:
+                _cut_power_in_cleanup(log, random)
+        disk.fault = None
+        random_step(log, random)
+        if random.random() < 0.3:
+            disk.crash()
+            log.reopen()
+        assert read_all(log.storage) == log.before.entries
+
+
+def _cut_power_in_cleanup(log: DrivenLog, random: Random) -> None:
+    """Afterwards the log has the failed batch whole, or not at all."""
+    log.disk.cut_power_at = log.disk.changes + random.randrange(2)
+    with pytest.raises(PowerCut):
+        log.storage.write([AppendBatch()])
+    log.disk.crash()
+    log.reopen()
+
+
+def test_the_commit_index_of_a_failed_write_is_not_stored_without_its_entries() -> None:
+    log = DrivenLog(_disk())
+    log.append(1, 1, [b"first"])
+    _fill_greedily(log.disk)
+    large = Entry(1, 2, EntryKind.NORMAL, Random(1).randbytes(9000))
+    with pytest.raises(DiskFull):
+        log.storage.write([AppendBatch([large], HardState(1, 1, 2))])
+    assert log.storage.store_commit(1).hard_state == HardState(1, 1, 1)
+
+
+def test_an_io_error_while_a_failed_write_is_erased_stops_the_log() -> None:
+    log = DrivenLog(_disk())
+    for code in (errno.ENOSPC, errno.EIO):
+        error = OSError(code, "simulated")
+        log.disk.fault = lambda operation, _, e=error: e if operation == "fdatasync" else None
+        with pytest.raises(DiskFailed):
+            log.vote(1, 1)
+    log.disk.fault = None
+    with pytest.raises(DiskFailed, match="Errno 5"):
+        log.vote(1, 1)
+
+
+def test_the_log_continues_in_its_own_blocks_while_another_program_takes_all_space() -> None:
+    log = DrivenLog(_disk())
+    _prepare(log.storage)
+    _fill_greedily(log.disk)
+    for index in range(1, 200):  # many times the size of all its files
+        log.append(index, 1, [Random(index).randbytes(500)])
+        _prepare(log.storage)
+        start = replace(START, index=index, term=1)
+        log.storage.publish_compact(log.storage.compact(start))()
+    assert log.storage.last_index() == 199
+
+
+def test_the_spare_segment_outlasts_restarts_on_a_full_disk() -> None:
+    log = DrivenLog(_disk())
+    _prepare(log.storage)
+    _fill_greedily(log.disk)
+    for _ in range(3):
+        log.disk.crash()
+        log.reopen()
+        _prepare(log.storage)
+    log.append(1, 1, [Random(1).randbytes(9000)])
+
+
+def test_state_files_are_replaced_when_all_released_space_is_taken() -> None:
+    disk = _disk()
+    disk.mkdir(LOG)
+    reserve = Reserve(disk, LOG, _BALLAST_BYTES)
+    reserve.refill()
+    _fill_greedily(disk)
+    for index in range(1, 30):
+        manifest.store(reserve.disk, DIRECTORY, replace(START, index=index))
+        assert manifest.load(disk, DIRECTORY) == replace(START, index=index)
+    disk.crash()
+    assert manifest.load(disk, DIRECTORY) == replace(START, index=29)
+    with pytest.raises(DiskFull):
+        reserve.refill()
+    disk.unfill()
+    reserve.refill()
+    assert reserve.is_whole
+    assert reserve.held_bytes() == _BALLAST_BYTES
+
+
+def test_the_ballast_is_released_only_as_far_as_needed() -> None:
+    disk = _disk()
+    disk.mkdir(LOG)
+    reserve = Reserve(disk, LOG, _BALLAST_BYTES)
+    reserve.refill()
+    disk.fill()
+    reserve.disk.open(f"{DIRECTORY}/file", create=True).pwrite(bytes(10 << 10), 0)
+    assert reserve.held_bytes() == _BALLAST_BYTES - (10 << 10)
+    assert not reserve.is_whole

@@ -1,0 +1,380 @@
+"""Members whose disks are full: what they still do, and how they resume."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dqlite_py.errors import CopyRefused, DqliteError, Fatal
+from dqlite_py.pb import rpc_pb2 as rpc
+from tests.kit.disk import PowerCut, no_space
+from tests.kit.sim_cluster import SMALL_LIMITS, SimReplica
+from tests.kit.sim_scenes import (
+    assert_identical,
+    get,
+    leader_of,
+    others_than,
+    outcome_of,
+    play,
+    put,
+    put_many,
+)
+from tests.kit.sim_witness import SimSite
+from tests.simulation.churn import MAKE, READING
+from tests.simulation.full_disks import CAPACITY_BYTES, ReservingCluster
+
+KIB = 1 << 10
+_IN_PARTS = replace(
+    SMALL_LIMITS,
+    undivided_frames_bytes_max=6 * KIB,
+    part_frames_bytes_max=4 * KIB,
+    deltas_after_s=0.0,
+)
+
+
+async def _sql(member: SimReplica, text: str) -> None:
+    await member.replica.databases.submit("app", text, len(text))
+
+
+async def _make_database(member: SimReplica, rows: int) -> None:
+    await member.replica.databases.create("app")
+    await _sql(member, MAKE)
+    for _ in range(rows):
+        await _sql(member, "INSERT INTO t(b) VALUES(randomblob(20000))")
+
+
+def _assert_all_run(cluster: Any) -> None:
+    assert [member.stopped_by for member in cluster.members] == [None] * len(cluster.members)
+    assert not any(getattr(member, "healed_without_need", "") for member in cluster.members)
+
+
+def _refuse_writes(member: Any, path_part: str) -> None:
+    member.disk.fault = lambda operation, path: (
+        no_space() if operation == "pwrite" and path_part in path else None
+    )
+
+
+@pytest.mark.parametrize("greed", [0.0, 1.0])
+def test_reads_deletes_restarts_and_drops_work_with_all_disks_full(
+    tmp_path: Path, greed: float
+) -> None:
+    async def scene(cluster: Any) -> None:
+        leader = leader_of(cluster)
+        await put_many(leader, "k", 20)
+        await _make_database(leader, 40)
+        await asyncio.sleep(1.0)
+        for member in cluster.members:
+            member.disk.fill()
+            member.disk.greed = greed
+        for number in range(3):
+            for member in cluster.members:
+                await member.crash()
+                await member.start()
+            leader = await cluster.wait_for(lambda: cluster.leader, "a leader")
+            await leader.kv.delete_range(rpc.DeleteRangeRequest(key=b"k%d" % number))
+            for member in cluster.members:
+                assert await get(member, b"k%d" % number) is None
+                assert await get(member, b"k9")
+        await leader.kv.compact(rpc.CompactionRequest(revision=leader.machine.revision))
+        used = [member.disk.used_bytes() for member in cluster.members]
+        await leader.replica.databases.drop("app")
+        await asyncio.sleep(5.0)
+        _assert_all_run(cluster)
+        for member, used_bytes in zip(cluster.members, used, strict=True):
+            assert member.disk.used_bytes() < used_bytes - 400 * KIB
+            member.disk.unfill()
+        await asyncio.sleep(5.0)
+        await assert_identical(cluster)
+
+    play(tmp_path, scene, kind=ReservingCluster)
+
+
+def test_the_log_of_a_dropped_database_is_freed_when_space_is_short(tmp_path: Path) -> None:
+    async def scene(cluster: Any) -> None:
+        leader = leader_of(cluster)
+        await _make_database(leader, 40)
+        await leader.replica.databases.drop("app")
+        await leader.replica.checkpoint()
+        assert leader.log.first_index() < 10  # all of it is kept for slow followers
+        leader.disk.fill()
+        leader.parts.checkpointer.space_is_short(True, leader.replica.applied_index)
+        await asyncio.sleep(5.0)
+        files = leader.disk.files()
+        assert sum(path.endswith(".seg") for path in files) == 1
+        assert not [path for path in files if "/app" in path]
+
+    limits = replace(SMALL_LIMITS, catch_up_entries=1000)
+    play(tmp_path, scene, kind=ReservingCluster, limits=limits)
+
+
+def test_followers_reach_a_drop_although_no_checkpoint_frees_their_memory(tmp_path: Path) -> None:
+    async def scene(cluster: Any) -> None:
+        leader = leader_of(cluster)
+        await _make_database(leader, 0)
+        await asyncio.sleep(1.0)
+        for member in cluster.members:
+            _refuse_writes(member, "/app-")
+        while leader.parts.databases.room.is_set():
+            await _sql(leader, "INSERT INTO t(b) VALUES(randomblob(20000))")
+        await asyncio.sleep(10.0)
+        for member in cluster.members:
+            _refuse_writes(member, ".sqlite")
+        await leader_of(cluster).replica.databases.drop("app")
+        await cluster.wait_for(
+            lambda: all(len(member.hosted) == 1 for member in cluster.members), "the drop"
+        )
+        await put(leader_of(cluster), b"after")
+
+    limits = replace(SMALL_LIMITS, checkpoint_hard_bytes=256 * KIB, checkpoint_soft_bytes=64 * KIB)
+    play(tmp_path, scene, kind=ReservingCluster, limits=limits)
+
+
+def test_a_leader_that_cannot_append_hands_over_and_keeps_serving(tmp_path: Path) -> None:
+    async def scene(cluster: Any) -> None:
+        full = leader_of(cluster)
+        await put(full, b"before", b"1")
+        _refuse_writes(full, "/raft/")
+        await put(full, b"during")
+        await cluster.wait_for(lambda: cluster.leader not in (None, full), "another leader", 2.0)
+        leader, last_index = leader_of(cluster), full.log.last_index()
+        await put_many(leader, "k", 10)
+        await asyncio.sleep(20.0)
+        assert cluster.leader is leader
+        assert leader.raw.progress[full.number].match <= last_index
+        assert await get(full, b"before", serializable=True) == b"1"
+        full.disk.fault = None
+        _assert_all_run(cluster)
+        await assert_identical(cluster)
+
+    play(tmp_path, scene, kind=ReservingCluster)
+
+
+def test_a_leader_without_space_for_a_new_database_hands_over(tmp_path: Path) -> None:
+    async def scene(cluster: Any) -> None:
+        full = leader_of(cluster)
+        _refuse_writes(full, "/app-")
+        await outcome_of(full.replica.databases.create("app"))
+        assert leader_of(cluster) is not full
+        await _sql(leader_of(cluster), MAKE)
+        full.disk.fault = None
+        await assert_identical(cluster)
+
+    play(tmp_path, scene, kind=ReservingCluster)
+
+
+def test_nothing_is_acknowledged_while_a_majority_cannot_append(tmp_path: Path) -> None:
+    async def scene(cluster: Any) -> None:
+        leader = leader_of(cluster)
+        await put(leader, b"before", b"1")
+        for member in others_than(cluster, leader):
+            _refuse_writes(member, "/raft/")
+        unacknowledged = await outcome_of(asyncio.wait_for(put(leader, b"during"), 10.0))
+        assert isinstance(unacknowledged, TimeoutError)
+        assert await get(leader, b"before") == b"1"
+        for member in cluster.members:
+            member.disk.fault = None
+        _assert_all_run(cluster)
+        await assert_identical(cluster)
+
+    play(tmp_path, scene, kind=ReservingCluster)
+
+
+def test_a_member_without_space_for_a_snapshot_does_not_hold_the_log(tmp_path: Path) -> None:
+    async def scene(cluster: Any) -> None:
+        leader = leader_of(cluster)
+        behind = others_than(cluster, leader)[0]
+        await behind.crash()
+        await put_many(leader, "k", 130)
+        _refuse_writes(behind, "/db/")
+        await behind.start()
+        await asyncio.sleep(5.0)
+        assert not [path for path in behind.disk.files() if "/db/2/" in path]
+        index = leader.replica.applied_index
+        await put_many(leader, "l", 130)
+        assert leader.log.first_index() > index
+        behind.disk.fault = None
+        _assert_all_run(cluster)
+        await assert_identical(cluster)
+
+    play(tmp_path, scene, kind=ReservingCluster)
+
+
+def test_a_copy_whose_checkpoint_lacks_space_is_refused(tmp_path: Path) -> None:
+    async def scene(cluster: Any) -> None:
+        leader = leader_of(cluster)
+        await put_many(leader, "k", 5)
+        _refuse_writes(leader, ".sqlite")
+        assert isinstance(await outcome_of(leader.replica.copy_all()), CopyRefused)
+        await leader.parts.page_checks.round()
+        leader.disk.fault = None
+        (await leader.replica.copy_all()).close()
+        _assert_all_run(cluster)
+
+    play(tmp_path, scene, size=1, kind=ReservingCluster)
+
+
+@pytest.mark.parametrize(("operation", "path_part"), [("fdatasync", ".undo"), ("sync_dir", "/db/")])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_power_cut_in_the_checkpoint_after_one_that_lacked_space_loses_nothing(
+    tmp_path: Path, seed: int, operation: str, path_part: str
+) -> None:
+    """The failed sync is that of the undo file, or of the name of the new base."""
+
+    async def scene(cluster: Any) -> None:
+        member, disk = cluster.leader, cluster.leader.disk
+
+        async def change(value: bytes) -> None:
+            for number in range(0, 40, 7):
+                await put(member, b"k%d" % number, value)
+
+        def lose_power(found: str, path: str) -> None:
+            if found == "pwrite" and ".sums" in path:  # the database file has its new pages
+                disk.cut_power_at = disk.changes
+
+        await cluster.wait_for(member.parts.leadership.deltas, "deltas")
+        await put_many(member, "k", 40)
+        for value in (b"1", b"2"):  # the second one creates the undo file
+            await member.replica.checkpoint()
+            await change(value)
+        await member.replica.checkpoint()
+        await change(b"3")
+        disk.fault = lambda found, path: (
+            no_space() if found == operation and path_part in path else None
+        )
+        assert isinstance(await outcome_of(member.replica.checkpoint()), CopyRefused)
+        disk.fault = None
+        await change(b"4")
+        disk.fault = lose_power
+        assert isinstance(await outcome_of(member.replica.checkpoint()), PowerCut)
+        disk.fault = None
+        await member.crash()
+        await assert_identical(cluster)
+        assert await get(member, b"k7") == b"4"
+        _assert_all_run(cluster)
+
+    limits = replace(
+        SMALL_LIMITS, deltas_after_s=0.0, checkpoint_entries=1000, checkpoint_soft_bytes=1 << 20
+    )
+    play(tmp_path, scene, seed=seed, size=1, kind=ReservingCluster, limits=limits)
+
+
+def test_a_witness_with_a_full_disk_votes_and_stores_entries(tmp_path: Path) -> None:
+    async def scene(site: Any) -> None:
+        leader, witness = leader_of(site), site.witness
+        await asyncio.sleep(1.0)
+        witness.disk.capacity = CAPACITY_BYTES
+        witness.disk.fill()
+        await put_many(leader, "k", 40, 20 * KIB)  # more than its segments hold
+        assert witness.witness.driver.is_log_full
+        witness.disk.unfill()
+        await others_than(site, leader)[0].crash()
+        await site.wait_for(lambda: not witness.witness.driver.is_log_full, "space")
+        await put(leader, b"needs the witness")
+        assert witness.stopped_by is None
+
+    def site_of(seed: int, folder: Path, _size: int, limits: Any) -> SimSite:
+        return SimSite(seed, folder, limits=limits)
+
+    play(tmp_path, scene, kind=site_of)  # type: ignore[arg-type]
+
+
+# --- a failure at every operation ---------------------------------------------------------------
+async def _acknowledged(work: Any) -> bool:
+    outcome = await outcome_of(work)
+    if isinstance(outcome, Exception) and (
+        isinstance(outcome, Fatal) or not isinstance(outcome, DqliteError)
+    ):
+        raise outcome
+    return not isinstance(outcome, Exception)
+
+
+async def _do_everything(cluster: Any, victim: Any) -> set[bytes]:
+    """Make ``victim`` write every kind of file; return the keys that were acknowledged."""
+    keys = set()
+
+    async def put_keys(prefix: bytes, count: int, size_bytes: int) -> None:
+        for number in range(count):
+            leader = await cluster.wait_for(lambda: cluster.leader, "a leader")
+            if await _acknowledged(put(leader, prefix + b"%d" % number, b"v" * size_bytes)):
+                keys.add(prefix + b"%d" % number)
+
+    await put_keys(b"a", 2, 300)
+    await _acknowledged(_make_database(victim, 1))
+    await _acknowledged(victim.replica.checkpoint())
+    await put_keys(b"b", 2, 300)
+    copy = await outcome_of(victim.replica.copy_all())
+    if not isinstance(copy, CopyRefused):
+        copy.close()
+    await _acknowledged(victim.replica.databases.drop("app"))
+    await _acknowledged(victim.replica.transfer_leadership(0))
+    await asyncio.sleep(1.0)
+    if len(cluster.members) > 1:  # it falls behind, and gets a snapshot
+        cluster.network.partition([victim.name], [m.name for m in others_than(cluster, victim)])
+        await asyncio.sleep(4.0)
+        await put_keys(b"c", 3, 300)
+        await leader_of(cluster).replica.checkpoint()
+        cluster.network.heal()
+    await put_keys(b"d", 2, 300)
+    await _acknowledged(victim.replica.checkpoint())
+    await asyncio.sleep(3.0)
+    return keys
+
+
+def _fail_at(folder: Path, size: int, first: int, count: int) -> int:
+    """Let ``count`` operations lack space, from number ``first`` on; return how many there were."""
+    operations = 0
+
+    def fault(operation: str, _path: str) -> OSError | None:
+        nonlocal operations
+        if operation in READING:
+            return None
+        operations += 1
+        return no_space() if first < operations <= first + count else None
+
+    async def scene(cluster: Any) -> None:
+        victim = leader_of(cluster)
+        victim.disk.fault = fault
+        keys = await _do_everything(cluster, victim)
+        victim.disk.fault = None
+        victim.disk.evict()
+        await victim.parts.page_checks.round()
+        _assert_all_run(cluster)
+        for member in cluster.members:
+            await member.crash()
+        await assert_identical(cluster)
+        assert {key for key in keys if await get(victim, key) is None} == set()
+        _assert_all_run(cluster)
+
+    class WithoutReserve(ReservingCluster):  # which would hide most of the failures
+        def make_member(self, number: int) -> SimReplica:
+            member: Any = super().make_member(number)
+            member.reserve_bytes = 0
+            return member
+
+    folder.mkdir()
+    limits = replace(_IN_PARTS, catch_up_entries=0, page_size=4096)
+    play(folder, scene, size=size, kind=WithoutReserve, limits=limits)
+    return operations
+
+
+@pytest.mark.parametrize(
+    ("size", "step", "count"),
+    [
+        (1, 23, 1),
+        *(
+            pytest.param(size, 1, count, marks=pytest.mark.long)
+            for size in (1, 3)
+            for count in (1, 4)
+        ),
+    ],
+)
+def test_any_operation_may_lack_space(tmp_path: Path, size: int, step: int, count: int) -> None:
+    total = _fail_at(tmp_path / "none", size, 0, 0)
+    assert total > 100
+    for first in range(0, total, step):
+        print(f"operation {first} of {total}")
+        _fail_at(tmp_path / str(first), size, first, count)
