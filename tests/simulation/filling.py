@@ -31,6 +31,7 @@ LIMITS: Final = replace(
     entry_frames_bytes_max=MIB,
     check_bytes_per_s=0,
 )
+_ROW_BYTES: Final = (100, 10_000, 30_000, 30_000, 80_000, 150_000, 300_000, 1_500_000)
 FULL: Final = "SQLITE_FULL"
 # A kind of write and its number, for example ("a", 7) or ("key", 8).
 Write = tuple[str, int]
@@ -71,7 +72,7 @@ class Filling:
             await leader.replica.databases.create(name)
             await run_sql(leader, name, "CREATE TABLE t (id INTEGER PRIMARY KEY, v)")
         for member in cluster.members:
-            member.disk.capacity = self._random.randrange(8 * MIB, 14 * MIB)
+            member.disk.capacity = self._random.randrange(4 * MIB, 6 * MIB)
         await asyncio.sleep(2)
         background = [asyncio.create_task(work) for work in (self._nemesis(), self._watch_disks())]
         await asyncio.gather(*(self._client(self._write_sql) for _ in range(6)))
@@ -115,7 +116,7 @@ class Filling:
     async def _write_sql(self) -> None:
         database, dice = self._random.choice(DATABASES), self._random.random()
         mine = sorted(write for write in self._present if write[0] == database)
-        size_bytes = self._random.choice((100, 20_000, 60_000, 150_000, 400_000, 3_000_000))
+        size_bytes = self._random.choice(_ROW_BYTES)
         value = self._random.randbytes(size_bytes)
         if dice < 0.1 and mine:
             await self._delete_row(self._random.choice(mine))
@@ -171,7 +172,7 @@ class Filling:
 
     async def _write_key(self) -> None:
         write = "key", next(self._numbers)
-        value = self._random.randbytes(self._random.choice((100, 20_000, 60_000)))
+        value = self._random.randbytes(self._random.choice((100, 10_000, 30_000)))
         try:
             await put(self._member(), b"%d" % write[1], value)
         except OutcomeUnknown:

@@ -15,7 +15,7 @@ from tests.simulation.filling import FULL, fill
 def test_clients_that_fill_the_disks_are_refused_and_lose_nothing(
     seed: int, tmp_path: Path
 ) -> None:
-    seen = fill(tmp_path, seed, steps=40 if seed == 1 else 80)
+    seen = fill(tmp_path, seed, steps=25 if seed == 1 else 60)
     assert seen["inserted"], seen
     assert seen[FULL], seen
     assert seen["NoSpace"], seen

@@ -1,0 +1,241 @@
+"""Which writes a full disk or a quota refuses, and which members' disks count."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dqlite_py.errors import NoSpace
+from dqlite_py.kv.commands import Command, Kind
+from dqlite_py.pb import rpc_pb2 as rpc
+from dqlite_py.replica.space import SMALLEST_FLOORS as FLOORS
+from dqlite_py.replica.space import Floors
+from tests.kit.sim_cluster import SimCluster, SimReplica
+from tests.kit.sim_join import join
+from tests.kit.sim_scenes import leader_of, others_than, outcome_of, play, put
+from tests.kit.sim_witness import SimSite
+from tests.kit.sql_cluster import NAME, SqlCluster, Talk, execute, query
+from tests.simulation.filling import FULL, run_sql
+
+MIB = 1 << 20
+PLENTY = 1 << 40
+Scene = Callable[[Any], Awaitable[None]]
+
+
+def rows(count: int, size_bytes: int) -> str:
+    return f"""WITH RECURSIVE k(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM k WHERE i < {count})
+        INSERT INTO t SELECT zeroblob({size_bytes}) FROM k"""
+
+
+def with_table(folder: Path, scene: Scene) -> None:
+    async def prepared(cluster: SimCluster) -> None:
+        await leader_of(cluster).replica.databases.create(NAME)
+        await execute(leader_of(cluster), "CREATE TABLE t (v)", rows(20, 3000))
+        await scene(cluster)
+
+    play(folder, prepared, kind=SqlCluster)
+
+
+async def leave(member: Any, available_bytes: int) -> None:
+    """Let a member's disk have so much available, and wait until the leader knows."""
+    if isinstance(member, SimReplica):
+        await member.replica.checkpoint()
+    source = member.replica if isinstance(member, SimReplica) else member.witness
+    member.disk.free += available_bytes - source.disk_space().available_bytes
+    await asyncio.sleep(2.5)
+
+
+async def error_of(member: SimReplica, *statements: str) -> str:
+    name: str = (await execute(member, *statements)).error.name
+    return name
+
+
+async def alarms(member: SimReplica) -> list[int]:
+    return [alarm.memberID for alarm in (await member.kv.alarm(rpc.AlarmRequest())).alarms]
+
+
+@pytest.mark.parametrize(
+    ("capacity_mib", "sql_mib", "keys_mib"),
+    [(0, 64, 32), (200, 50, 25), (1024, 64, 32), (25_600, 512, 128), (1 << 20, 1024, 256)],
+)
+def test_floors_follow_the_size_of_the_disk(capacity_mib: int, sql_mib: int, keys_mib: int) -> None:
+    floors = Floors.for_capacity(capacity_mib * MIB)
+    assert (floors.sql_bytes, floors.keys_bytes) == (sql_mib * MIB, keys_mib * MIB)
+    assert floors.sql_bytes > floors.temporary_bytes > floors.in_place_bytes > floors.keys_bytes
+
+
+def test_growth_is_refused_first_then_updates_then_keys_and_never_deletions(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        full, other = others_than(cluster, leader)
+        await leave(full, FLOORS.sql_bytes)
+        refusal = (await execute(other, rows(1, 9000))).error
+        assert refusal.name == FULL
+        assert f"{full.name} lacks disk space" in refusal.message
+        assert not await error_of(other, "UPDATE t SET v = randomblob(3000) WHERE rowid = 1")
+        await leave(full, FLOORS.in_place_bytes)
+        assert await error_of(other, "UPDATE t SET v = randomblob(3000) WHERE rowid = 1") == FULL
+        await put(other, b"key")
+        await leave(full, 0)
+        assert isinstance(await outcome_of(put(other, b"more")), NoSpace)
+        grant = Command(Kind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=1, TTL=5))
+        assert isinstance(await outcome_of(other.replica.write(grant)), NoSpace)
+
+        deleted = await other.kv.delete_range(rpc.DeleteRangeRequest(key=b"key"))
+        await other.kv.compact(rpc.CompactionRequest(revision=deleted.header.revision))
+        talk = Talk(other)
+        await talk.begin(idempotency_key="1:first")
+        for sql in ("WITH c AS (SELECT 1) SELECT * FROM c", "delete from t where rowid = 2"):
+            assert not (await talk.execute(sql)).HasField("error")
+        assert not (await talk.commit()).HasField("error")
+        assert (await query(other, "SELECT count(*) FROM t"))[0] == [19]
+        for sql in ("/* all */ DELETE FROM t", "DROP TABLE t", "VACUUM"):
+            assert not await error_of(other, sql)
+
+        await leave(full, PLENTY)
+        await put(other, b"more")
+        assert not await error_of(other, "CREATE TABLE t (v)", rows(1, 9000))
+
+    with_table(tmp_path, scene)
+
+
+def test_a_deletion_lends_its_allowance_to_no_other_write(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await execute(leader, "CREATE TABLE large (v)")
+        await execute(leader, rows(2000, 900).replace("INTO t", "INTO large"))
+        await leave(leader, FLOORS.keys_bytes + MIB)
+        update, delete = "UPDATE t SET v = 1 WHERE rowid = 9", "DELETE FROM t WHERE rowid = 1"
+        assert await error_of(leader, delete, update) == FULL
+        assert await error_of(leader, update, delete) == FULL
+        mixed = await asyncio.gather(*(error_of(leader, sql) for sql in [update, delete] * 3))
+        assert mixed == [FULL, ""] * 3
+        talk = Talk(leader)
+        await talk.begin()
+        await talk.execute(update)
+        await talk.execute("DELETE FROM t")
+        assert (await talk.commit()).error.name == FULL
+
+        await leave(leader, FLOORS.reserve_bytes + MIB)
+        large = await execute(leader, "DELETE FROM large WHERE rowid % 2")
+        assert "Delete fewer rows" in large.error.message
+        assert not await error_of(leader, "DELETE FROM large WHERE rowid < 300")
+
+        await leave(leader, PLENTY)
+        await execute(leader, f"CREATE TRIGGER grows AFTER DELETE ON large BEGIN {update}; END")
+        await leave(leader, FLOORS.keys_bytes + MIB)
+        assert await error_of(leader, "DELETE FROM large WHERE rowid = 1999") == FULL
+
+    with_table(tmp_path, scene)
+
+
+def test_transactions_in_different_databases_share_the_space(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader, names = leader_of(cluster), "abcdef"
+        for name in names:
+            await leader.replica.databases.create(name)
+            await run_sql(leader, name, "CREATE TABLE t (v)")
+        await leave(others_than(cluster, leader)[0], FLOORS.sql_bytes + 500_000)
+        burst = await asyncio.gather(*(run_sql(leader, name, rows(1, 100_000)) for name in names))
+        assert sorted(response.error.name for response in burst) == ["", "", *[FULL] * 4]
+
+    with_table(tmp_path, scene)
+
+
+@pytest.mark.parametrize("interactive", [False, True])
+@pytest.mark.parametrize("limit", ["quota", "disk"])
+def test_a_huge_transaction_is_stopped_while_it_runs(
+    limit: str, interactive: bool, tmp_path: Path
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        if limit == "quota":
+            await leader.replica.databases.set_quota(NAME, MIB)
+        else:
+            await leave(others_than(cluster, leader)[0], FLOORS.sql_bytes + 10 * MIB)
+        overflow_writes = []
+        leader.disk.fault = lambda operation, path: (
+            overflow_writes.append(path) if operation == "pwrite" and "overflow" in path else None
+        )
+        if interactive:
+            talk = Talk(leader)
+            await talk.begin()
+            for _ in range(30):
+                response = await talk.execute(rows(10, 100_000))
+                if response.HasField("error"):
+                    break
+            assert not talk.open
+        else:
+            response = await execute(leader, rows(300, 100_000))
+        assert response.error.name == FULL
+        assert ("may have" if limit == "quota" else "lacks disk space") in response.error.message
+        assert len(overflow_writes) * cluster.limits.page_size < 2 * MIB
+        assert not await error_of(leader, rows(1, 10))
+        assert (await query(leader, "SELECT count(*) FROM t"))[0] == [21]
+
+    with_table(tmp_path, scene)
+
+
+def test_the_alarm_of_a_disk_clears_itself_and_a_stored_one_does_not(tmp_path: Path) -> None:
+    def request(action: Any, member: SimReplica) -> rpc.AlarmRequest:
+        return rpc.AlarmRequest(action=action, memberID=member.number, alarm=rpc.NOSPACE)
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        full, other = others_than(cluster, leader)
+        await leave(full, FLOORS.keys_bytes - 1)
+        await other.kv.alarm(request(rpc.AlarmRequest.DEACTIVATE, full))
+        await leader.replica.transfer_leadership(other.number)
+        assert isinstance(await outcome_of(put(leader, b"key")), NoSpace)
+        assert [await alarms(member) for member in cluster.members] == [[full.number]] * 3
+        await leave(full, FLOORS.keys_bytes + MIB)
+        assert await alarms(leader) == [full.number]
+        await other.kv.alarm(request(rpc.AlarmRequest.ACTIVATE, leader))
+        await leave(full, PLENTY)
+        assert [await alarms(member) for member in cluster.members] == [[leader.number]] * 3
+
+    play(tmp_path, scene)
+
+
+def test_a_burst_of_puts_is_refused_before_the_next_report(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        full = others_than(cluster, leader)[0]
+        await leave(full, FLOORS.keys_bytes + 250_000)
+        full.replica._parts.space._measure = lambda stale=full.replica.disk_space(): stale
+        outcomes = [await outcome_of(put(leader, b"%d" % n, bytes(50_000))) for n in range(8)]
+        assert not isinstance(outcomes[0], NoSpace)
+        assert isinstance(outcomes[-1], NoSpace)
+
+    play(tmp_path, scene)
+
+
+def test_members_that_are_down_and_learners_refuse_nothing(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        full = others_than(cluster, leader)[0]
+        await leave(await join(cluster, leader), 0)
+        await put(leader, b"with a full learner")
+        await leave(full, 0)
+        assert isinstance(await outcome_of(put(leader, b"key")), NoSpace)
+        await full.crash()
+        await asyncio.sleep(7)
+        await put(leader, b"key")
+
+    play(tmp_path, scene)
+
+
+def test_the_disk_of_a_witness_counts(tmp_path: Path) -> None:
+    async def scene(site: Any) -> None:
+        leader = leader_of(site)
+        await leave(site.witness, 0)
+        assert isinstance(await outcome_of(put(leader, b"key")), NoSpace)
+        assert await alarms(leader) == [site.witness.number]
+        await leave(site.witness, PLENTY)
+        await put(leader, b"key")
+
+    play(tmp_path, scene, kind=lambda seed, folder, _, limits: SimSite(seed, folder, limits=limits))
