@@ -12,7 +12,8 @@ from typing import IO, Any, Final, TypeVar
 
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.loop.aside import Aside
-from dqlite_py.replica.export import NO_ROOM, RESERVED_BYTES
+from dqlite_py.replica.space import NO_ROOM, temporary_room_bytes
+from dqlite_py.system.disk import OsDisk
 
 T = TypeVar("T")
 
@@ -30,7 +31,8 @@ class Scratch:
         self._directory = Path(directory)
         self._long_jobs = long_jobs
         self._cleanup = ExitStack()
-        self.worker = Aside(1)  # runs this request's jobs in order, and the cleanup after them
+        # Runs this request's jobs in order, and the cleanup after them.
+        self.worker = Aside(1, for_tenants=True)
         self.is_closed = False  # tells a long job to stop
 
     async def run(self, job: Callable[..., T], *arguments: Any) -> T:
@@ -79,7 +81,7 @@ class Scratch:
 
     def require_space(self, size_bytes: int) -> int:
         """Return how many bytes may still be used; raise Refused if that is less than asked."""
-        usable_bytes = shutil.disk_usage(self._directory).free - RESERVED_BYTES
+        usable_bytes = temporary_room_bytes(OsDisk(), str(self._directory))
         if usable_bytes < size_bytes:
             raise Refused(Code.RESOURCE_EXHAUSTED, NO_SPACE)
         return usable_bytes

@@ -416,10 +416,6 @@ class Directory:
         disk, path = self._exporter.temporary_directory()
         return Scratch(disk, path, self._workers.serial("scratch"), self._tasks.spawn)
 
-    async def available_bytes(self) -> int:
-        """See ``export.Exporter.available_bytes``."""
-        return await self._exporter.available_bytes()
-
     async def copy(self, name: str) -> DatabaseCopy:
         """Copy a database as it is at one applied index. See ``export.Exporter.copy``."""
         with self._tasks.stopping():

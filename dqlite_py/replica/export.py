@@ -11,7 +11,6 @@ groups can lock out another.
 from __future__ import annotations
 
 import asyncio
-import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -37,20 +36,10 @@ from dqlite_py.replica.catalog import CatalogHistory, DatabaseRecord
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.hosted import HostedDatabase
+from dqlite_py.replica.space import NO_ROOM, require_room
 from dqlite_py.seams import Disk, DiskFile, Worker
 
 Copy = TypeVar("Copy")
-
-# Copies may not take the room that the log needs: a member without any has to stop.
-NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
-# Two segments of the log, and what checkpoints add to the files for a while.
-RESERVED_BYTES: Final = 64 << 20
-
-
-def require_room(disk: Disk, directory: str, size_bytes: int) -> None:
-    """Raise OSError (ENOSPC) unless a copy of so many bytes leaves ``RESERVED_BYTES`` free."""
-    if disk.free_bytes(directory) < size_bytes + RESERVED_BYTES:
-        raise OSError(errno.ENOSPC, "what is free is kept for the log")
 
 
 class Spool:
@@ -383,12 +372,6 @@ class Exporter:
         """Return the disk and an unused path on it, which the next start deletes."""
         self._number += 1
         return self._disk, f"{self._directory}/{self._number}"
-
-    async def available_bytes(self) -> int:
-        """Return the free space of the data directory, less what is reserved for the log."""
-        data_directory = self._directory.rpartition("/")[0]
-        free_bytes = await self._files.run(partial(self._disk.free_bytes, data_directory))
-        return max(0, free_bytes - RESERVED_BYTES)
 
     async def _close(self, path: str, worker: Worker, free_place: Callable[[], None]) -> None:
         free_place()

@@ -102,3 +102,10 @@ def require_room(disk: Disk, directory: str, size_bytes: int) -> None:
     """Raise OSError (ENOSPC) unless a temporary file of ``size_bytes`` fits. Blocks."""
     if temporary_room_bytes(disk, directory) < max(1, size_bytes):
         raise OSError(errno.ENOSPC, "the remaining free space is reserved for the log")
+
+
+def require_journal_room(disk: Disk, directory: str, size_bytes: int) -> None:
+    """Like ``require_room`` for a statement journal, which a deletion needs on a full disk too."""
+    reserve_bytes = Floors.for_capacity(disk.capacity_bytes(directory)).reserve_bytes
+    if disk.free_bytes(directory) < size_bytes + reserve_bytes:
+        raise OSError(errno.ENOSPC, "the remaining free space is reserved for the log")
