@@ -195,7 +195,7 @@ class Parts:
 
     def _core(self, machine: RoutedMachine) -> None:
         """The Raft core, and the account of the members' disks."""
-        self.ledger = SpaceLedger(partial(self._disks_full, machine))
+        self.ledger = SpaceLedger(partial(self._disks_full, machine), self.world.clock.now_s)
         world, limits = self.world, self.settings.limits
 
         def snapshot(to: int) -> Snapshot:

@@ -76,7 +76,7 @@ class Pipeline:
         self._steps = WriteQueue(limits, clock)
         self._step_next = True  # commands have been executed since the last step
         self._executing: list[Request] | None = None
-        self._pumping = self._nested = False
+        self._pumping = self._nested = self._paused = False
         self.term = 0  # in which batches may be executed; 0 while this member does not lead
         self._epoch = 0
         self._opened = False
@@ -174,9 +174,15 @@ class Pipeline:
         self.pump()
 
     def expire(self) -> None:
-        """Answer RequestTimeout to queued commands that waited too long; they never ran."""
+        """Answer RequestTimeout to queued commands that waited too long; they never ran.
+
+        To be called every tick, which also ends a pause of the ledger.
+        """
         self._queue.expire()
         self._steps.expire()
+        if self._paused:
+            self._paused = False
+            self.pump()
 
     # --- the gate (checkpoints and snapshots) -------------------------------------------------
     def close_gate(self) -> None:
@@ -236,6 +242,9 @@ class Pipeline:
         if not self._opened and (queued or self._machine.remembers or turns.wanted):
             if not hosted.speculation:  # else it is to be committed yet
                 self._execute_commands([])
+            return
+        if self._budget is not None and self._ledger.is_paused:
+            self._paused = True
             return
         if turns.waiting and turns.is_next(queued):
             if not hosted.speculation:

@@ -16,6 +16,8 @@ from dqlite_py.replica.space import Floors, SpaceReport
 
 # A member that lags by more entries is charged for the newest ones only.
 _CHARGES_MAX: Final = 8192
+# In this time a member that is short of space checkpoints and trims its log.
+_RECLAIM_S: Final = 4.0
 
 
 class Cost(NamedTuple):
@@ -63,9 +65,13 @@ class _Account(NamedTuple):
 class SpaceLedger:
     """Decides whether writes fit. Event loop only, except for ``shortage``."""
 
-    def __init__(self, alarms_changed: Callable[[frozenset[int]], None]) -> None:
+    def __init__(
+        self, alarms_changed: Callable[[frozenset[int]], None], now_s: Callable[[], float]
+    ) -> None:
         """``alarms_changed`` is given the members that have no space for keys."""
         self._alarms_changed = alarms_changed
+        self._now_s = now_s
+        self._paused_until_s = -math.inf
         self.full_members: frozenset[int] = frozenset()
         self._totals = _Totals(0, 0, 0)
         self._charges: deque[tuple[int, _Totals]] = deque(maxlen=_CHARGES_MAX)  # totals before
@@ -151,6 +157,21 @@ class SpaceLedger:
         return account.keys_base_bytes - self._totals.keys_bytes - account.floors.keys_bytes
 
     # --- SQL ------------------------------------------------------------------------------------
+    def overdraw(self, cost: Cost) -> None:
+        """Count a deletion that was admitted below the reserve, and pause SQL writes if need be.
+
+        Such deletions may use one reserve in the time that reclaims it, and half of one at once.
+        """
+        reserve_bytes = min((each.floors.reserve_bytes for each in self._accounts), default=0)
+        if reserve_bytes:
+            start_s = max(self._paused_until_s, self._now_s() - _RECLAIM_S / 2)
+            self._paused_until_s = start_s + _RECLAIM_S * cost.server_bytes / reserve_bytes
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether SQL writes must wait until the space of recent deletions is reclaimed."""
+        return self._now_s() < self._paused_until_s
+
     def shortage(
         self, cost: Cost, floor_of: Callable[[Floors], int | None], own: Reservation | None = None
     ) -> Shortage | None:

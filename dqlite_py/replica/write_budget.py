@@ -16,9 +16,10 @@ from dqlite_py.sqlite.statements import FULL, StatementError
 # Deletions may enlarge a database by this much while its disk is full: they write idempotency
 # records and the change feed.
 _DELETION_GROWTH_BYTES: Final = 256 << 10
-_SMALLER_STEPS: Final = "Delete fewer rows at once, or vacuum with PRAGMA incremental_vacuum(200)"
+_SMALLER_STEPS: Final = "Delete fewer rows at once, and run VACUUM outside of a transaction"
 _SQL_FLOOR: Final[Callable[[Floors], int]] = attrgetter("sql_bytes")
 _IN_PLACE_FLOOR: Final[Callable[[Floors], int]] = attrgetter("in_place_bytes")
+_RESERVE: Final[Callable[[Floors], int]] = attrgetter("reserve_bytes")
 
 
 class WriteBudget:
@@ -39,6 +40,7 @@ class WriteBudget:
         self._start_bytes = 0  # the size of the database when the transaction began
         self._growth_left_bytes = _DELETION_GROWTH_BYTES
         self._growth_taken_bytes = 0  # of that, by the running transaction
+        self._overdraws = False  # the running transaction is a small deletion below the reserve
 
     def reserve(self) -> None:
         """Let the cost of the next transaction count for the other databases."""
@@ -53,12 +55,13 @@ class WriteBudget:
         """The transaction has been proposed, and its last entry is at ``index``."""
         self._ledger.charge(index, *self.cost, keys=False)
         self._growth_left_bytes -= self._growth_taken_bytes
-        self._growth_taken_bytes = 0
+        if self._overdraws:
+            self._ledger.overdraw(self.cost)
         self.release()
 
     def begin(self) -> None:
         """See ``Budget.begin``."""
-        self.cost, self._growth_taken_bytes = NO_COST, 0
+        self.cost, self._growth_taken_bytes, self._overdraws = NO_COST, 0, False
         self._start_bytes = self._hosted.db.size_bytes
         self._intent.reset()
 
@@ -79,7 +82,7 @@ class WriteBudget:
         written_bytes = max(written_bytes, self.cost.witness_bytes)
         growth_bytes = max(0, size_bytes - self._start_bytes)
         self.cost = cost = cost_of(written_bytes, growth_bytes, self._large_bytes)
-        self._growth_taken_bytes = 0
+        self._growth_taken_bytes, self._overdraws = 0, False
         floor_of = _SQL_FLOOR if growth_bytes else _IN_PLACE_FLOOR
         shortage = self._ledger.shortage(cost, floor_of, self)
         if shortage is None:
@@ -88,13 +91,20 @@ class WriteBudget:
             return None
         if not deletes or growth_bytes > self._growth_left_bytes:
             return refusal_for(shortage)
+        self._growth_taken_bytes = growth_bytes
+        return self._spend_on_deletion(cost)
 
-        def deletion_floor(floors: Floors) -> int | None:
-            is_small = written_bytes <= floors.reserve_bytes // 8
+    def _spend_on_deletion(self, cost: Cost) -> StatementError | None:
+        """A deletion must leave the reserve, unless it is small: then it is only paced."""
+        if self._ledger.shortage(cost, _RESERVE, self) is None:
+            return None
+
+        def floor_unless_small(floors: Floors) -> int | None:
+            is_small = cost.witness_bytes <= floors.reserve_bytes // 8
             return None if is_small else floors.reserve_bytes
 
-        self._growth_taken_bytes = growth_bytes
-        shortage = self._ledger.shortage(cost, deletion_floor, self)
+        self._overdraws = True
+        shortage = self._ledger.shortage(cost, floor_unless_small, self)
         return None if shortage is None else refusal_for(shortage, _SMALLER_STEPS)
 
 

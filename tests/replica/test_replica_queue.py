@@ -84,7 +84,7 @@ class World:
             transaction_bytes=lambda: LIMITS.entry_frames_bytes_max,
             deltas=lambda: False,
             applied=around,
-            ledger=SpaceLedger(lambda _: None),
+            ledger=SpaceLedger(lambda _: None, around.now_s),
         )
 
     def has_room(self) -> bool:
