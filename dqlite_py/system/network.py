@@ -140,6 +140,9 @@ class TcpStream(asyncio.Protocol):
         if name:
             host = ipv4_of(name[0])
             self._address = f"[{host}]:{name[1]}" if ":" in host else f"{host}:{name[1]}"
+        register = getattr(transport.get_extra_info("ssl_object"), "register_transport", None)
+        if register is not None:  # see ``tls.contexts``
+            register(self, transport)
         if self._opened is not None:
             self._opened(self)
 

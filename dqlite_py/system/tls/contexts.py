@@ -6,6 +6,7 @@ may be under way, and what is said of those that fail.
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
 import logging
 import ssl
@@ -14,13 +15,14 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from dqlite_py.errors import StartRefused
 from dqlite_py.records import dataclass
 from dqlite_py.system import open_files
 from dqlite_py.system.tls import der, pem
+from dqlite_py.system.tls.established import Anchor, EstablishedConnections, anchors_in
 from dqlite_py.system.tls.pem import stamp
 
 # --- failed handshakes, as lines that an operator can act on --------------------------------------
@@ -171,25 +173,25 @@ class Allowed:
 
     ``common_names`` are compared with the subject's common name, ``hosts`` with the alternative
     names as a client would that dials that host (etcd's --peer-cert-allowed-cn and
-    --*-cert-allowed-hostname).
+    --*-cert-allowed-hostname). A certificate whose subject has the organizational unit
+    ``refused_unit`` is refused whatever its names are.
     """
 
     common_names: tuple[str, ...] = ()
     hosts: tuple[str, ...] = ()
+    refused_unit: str = ""
 
     def __bool__(self) -> bool:
-        return bool(self.common_names or self.hosts)
+        return bool(self.common_names or self.hosts or self.refused_unit)
 
     def admits(self, certificate: Mapping[str, Any]) -> bool:
         """Tell whether the owner of ``certificate``, as ``getpeercert`` has it, is one of them."""
-        if not self:
+        subject = [attribute for part in certificate.get("subject", ()) for attribute in part]
+        if self.refused_unit and ("organizationalUnitName", self.refused_unit) in subject:
+            return False
+        if not self.common_names and not self.hosts:
             return True
-        names = [
-            value
-            for part in certificate.get("subject", ())
-            for key, value in part
-            if key == "commonName"
-        ]
+        names = [value for key, value in subject if key == "commonName"]
         if names and names[-1] in self.common_names:  # of several the last counts, as for etcd
             return True
         alternatives = certificate.get("subjectAltName", ())
@@ -330,13 +332,23 @@ DEFAULT_POLICY = TlsPolicy()
 ANYBODY = Allowed()
 
 
+class Responder(Protocol):
+    """A protocol of one request and one response that a TLS port serves in place of a handshake."""
+
+    prefix: bytes  # every request begins with it; no TLS record does
+
+    def respond(self, received: bytes) -> bytes | None:
+        """Return the response, or None if the request is incomplete. Must bound the request."""
+
+
 class FollowingContext(ssl.SSLContext):
     """A context whose next connection uses the files as they are when it begins.
 
     asyncio, uvloop and http.client ask their context for one TLS object a connection; this one
-    looks at the files first and asks a context made of what they hold now. Connections that stand
-    keep what they began with. Files that do not fit together, as in the middle of a renewal, leave
-    the earlier context in use and are logged once. etcd reads the files on each handshake too.
+    looks at the files first and asks a context made of what they hold now. Established connections
+    stay open unless their CA has been removed. Files that do not fit together, as in the middle of
+    a renewal, leave the earlier context in use and are logged once. etcd reads the files on each
+    handshake too.
 
     Two calls to ``stat`` or four a handshake are not worth a timer.
     """
@@ -345,15 +357,15 @@ class FollowingContext(ssl.SSLContext):
         """Make the shell that others take for the context; it has no certificate itself."""
         return super().__new__(cls, protocol)
 
-    def __init__(
-        self, protocol: int, paths: Sequence[str], build: Callable[[], ssl.SSLContext]
-    ) -> None:
+    def __init__(self, protocol: int, paths: Sequence[str], build: Callable[[], _Context]) -> None:
         """Build the first context; raises what ``build`` raises."""
         del protocol
         self._paths = tuple(paths)
         self._build = build
         self._seen = stamp(self._paths)
         self._newest = build()
+        self._established = self._newest.established = EstablishedConnections()
+        self._established.trust(self._newest.anchors)
         # Whoever inspects the shell (asyncio does) finds what is in force.
         self.check_hostname = self._newest.check_hostname
         self.verify_mode = self._newest.verify_mode
@@ -370,12 +382,19 @@ class FollowingContext(ssl.SSLContext):
                 reason = error.strerror if isinstance(error, ssl.SSLError) else str(error)
                 log.error("changed TLS files are not used", extra={"reason": reason})
             else:
+                self._newest.established = self._established
                 log.info("changed TLS files are in use", extra={"files": ",".join(self._paths)})
         return self._newest
 
+    def close_untrusted(self) -> None:
+        """Close the connections whose CA is no longer in the files. Event loop only."""
+        self.newest()
+        self._established.trust(self._newest.anchors)
+
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         """Return the TLS object of one connection over memory buffers."""
-        return self.newest().wrap_bio(*args, **kwargs)
+        self.close_untrusted()
+        return self._newest.wrap_bio(*args, **kwargs)
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
         """Return the TLS object of one connection over a socket."""
@@ -390,19 +409,22 @@ def server_context(
     alpn: Sequence[str] = (),
     refusals: Refusals | None = None,
     allowed: Allowed = ANYBODY,
+    responder: Responder | None = None,
 ) -> FollowingContext:
     """Return the context of a listening side.
 
     With ``verify_clients`` a client must show a certificate of ``files.authorities``, one that no
     list in ``files.revoked`` names and whose owner is ``allowed``. ``alpn`` are the protocols
     offered, best first; a client that asks for none of them is served without. ``refusals`` is told
-    of handshakes that fail. Raises StartRefused naming the file that does not do.
+    of handshakes that fail. ``responder`` serves connections that begin with its prefix; they never
+    reach the application. Raises StartRefused naming the file that does not do.
     """
     revocations = _revocations(files.revoked) if verify_clients else None
 
-    def build() -> ssl.SSLContext:
+    def build() -> _Context:
         context = _ServingContext(ssl.PROTOCOL_TLS_SERVER)
         context.refusals = refusals
+        context.responder = responder
         context.allowed = allowed
         context.revocations = revocations
         policy.apply(context)
@@ -436,7 +458,7 @@ def client_context(
     """
     revocations = _revocations(files.revoked) if verify_server else None
 
-    def build() -> ssl.SSLContext:
+    def build() -> _Context:
         context = _DiallingContext(ssl.PROTOCOL_TLS_CLIENT)
         context.allowed = allowed if verify_server else ANYBODY
         context.revocations = revocations
@@ -456,10 +478,23 @@ def client_context(
     return _following(ssl.PROTOCOL_TLS_CLIENT, files, build)
 
 
-class _ReportingObject(ssl.SSLObject):
+class _TrackedObject(ssl.SSLObject):
+    """One connection's TLS, which is closed when the CA of the other side is removed."""
+
+    def register_transport(self, protocol: object, transport: asyncio.Transport) -> None:
+        """Take the connection's transport; the protocol calls this after the handshake."""
+        context = self.context
+        assert isinstance(context, _Context)
+        if context.anchors:
+            context.established.add(protocol, transport, self)
+
+
+class _ReportingObject(_TrackedObject):
     """One connection's TLS; tells the port's observer, and the client, how its handshake ends."""
 
+    incoming: ssl.MemoryBIO
     outgoing: ssl.MemoryBIO
+    responder: Responder | None = None  # until the first bytes show that they are not for it
     failed = ""  # why; the error itself would keep this object alive by its traceback
 
     def do_handshake(self) -> None:
@@ -477,6 +512,8 @@ class _ReportingObject(ssl.SSLObject):
             raise ssl.SSLError(self.failed)
         if refusals is not None and not refusals.admits(self):
             raise ssl.SSLError(TOO_MANY)
+        if self.responder is not None and self._is_diverted(self.responder, refusals):
+            raise ssl.SSLWantReadError
         try:
             super().do_handshake()
             self._admit()
@@ -496,6 +533,20 @@ class _ReportingObject(ssl.SSLObject):
         if refusals is not None:
             refusals.over(self)
 
+    def _is_diverted(self, responder: Responder, refusals: Refusals | None) -> bool:
+        """Tell whether the bytes so far are the responder's, and respond once they are complete."""
+        received = self.incoming.read()
+        if not responder.prefix.startswith(received[: len(responder.prefix)]):
+            self.responder = None
+        elif (response := responder.respond(received)) is not None:
+            self.outgoing.write(response)
+            self.failed = "the connection was used for a request without TLS"
+            if refusals is not None:
+                refusals.over(self)
+            return True
+        self.incoming.write(received)
+        return self.responder is not None
+
     def _admit(self) -> None:
         try:
             _require_admitted(self)
@@ -509,7 +560,7 @@ class _ReportingObject(ssl.SSLObject):
 def _require_admitted(connection: ssl.SSLObject) -> None:
     """Raise ssl.SSLError if the other side's certificate was revoked or is of nobody allowed."""
     context = connection.context
-    assert isinstance(context, _ServingContext | _DiallingContext)
+    assert isinstance(context, _Context)
     # Nobody has shown one where none was asked for, which then is not looked at either.
     if context.allowed and not context.allowed.admits(connection.getpeercert() or {}):
         raise NotAllowedOwner
@@ -517,7 +568,7 @@ def _require_admitted(connection: ssl.SSLObject) -> None:
         raise Revoked
 
 
-class _CheckingObject(ssl.SSLObject):
+class _CheckingObject(_TrackedObject):
     """One connection's TLS on the side that dialled."""
 
     def do_handshake(self) -> None:
@@ -526,21 +577,27 @@ class _CheckingObject(ssl.SSLObject):
         _require_admitted(self)
 
 
-class _DiallingContext(ssl.SSLContext):
+class _Context(ssl.SSLContext):
+    """The context for one version of a FollowingContext's files."""
+
+    allowed: Allowed = ANYBODY
+    revocations: Revocations | None = None
+    anchors: frozenset[Anchor] = frozenset()  # empty unless a CA file verifies the other side
+    established: EstablishedConnections
+
+
+class _DiallingContext(_Context):
     """What a FollowingContext of a dialling side is made of."""
 
     sslobject_class = _CheckingObject
-    allowed: Allowed = ANYBODY
-    revocations: Revocations | None = None
 
 
-class _ServingContext(ssl.SSLContext):
+class _ServingContext(_Context):
     """What a FollowingContext of a listening side is made of."""
 
     sslobject_class = _ReportingObject
     refusals: Refusals | None = None
-    allowed: Allowed = ANYBODY
-    revocations: Revocations | None = None
+    responder: Responder | None = None
 
     def wrap_bio(
         self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **kwargs: Any
@@ -548,13 +605,11 @@ class _ServingContext(ssl.SSLContext):
         """Return the TLS of one connection."""
         made = super().wrap_bio(incoming, outgoing, *args, **kwargs)
         assert isinstance(made, _ReportingObject)
-        made.outgoing = outgoing
+        made.incoming, made.outgoing, made.responder = incoming, outgoing, self.responder
         return made
 
 
-def _following(
-    protocol: int, files: TlsFiles, build: Callable[[], ssl.SSLContext]
-) -> FollowingContext:
+def _following(protocol: int, files: TlsFiles, build: Callable[[], _Context]) -> FollowingContext:
     # Revocation lists are followed apart: a damaged one must not keep a renewed pair from use.
     paths = replace(files, revoked="").paths()
     try:
@@ -585,6 +640,9 @@ def load_pair(context: ssl.SSLContext, certificate: str, key: str) -> tuple[byte
         refusal = error
     with suppress(ssl.SSLError, ValueError):
         return _load_chain(context, pem.from_the_owner(given), private)
+    # ``self_signed.replace_files`` renames the key first, and may have been interrupted there.
+    with suppress(ssl.SSLError, ValueError):
+        return _load_chain(context, pem.bare(pem.certificates(f"{certificate}.tmp")), private)
     raise ValueError(
         f"{certificate} and {key} are not a certificate and its key ({why(refusal)})"
     ) from refusal
@@ -599,7 +657,7 @@ def _load_chain(
     return certificate, private
 
 
-def _load_authorities(context: ssl.SSLContext, path: str, purpose: ssl.Purpose) -> None:
+def _load_authorities(context: _Context, path: str, purpose: ssl.Purpose) -> None:
     # Whoever is in the file is trusted, though another authority signed it (etcd behaviour).
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if not path:
@@ -610,3 +668,4 @@ def _load_authorities(context: ssl.SSLContext, path: str, purpose: ssl.Purpose) 
             context.load_verify_locations(clean)
         except ssl.SSLError as error:
             raise ValueError(f"{path} holds a damaged certificate ({why(error)})") from error
+        context.anchors = anchors_in(clean)

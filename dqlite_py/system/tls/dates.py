@@ -149,6 +149,7 @@ class Upkeep:
         own: each makes a pair anew if it is in its last month; raises DiskFailed.
         authority: returns who vouches for the client port now.
         store: keeps that for `dqlite-py token`, called when it has changed; raises DiskFailed.
+        periodic: further work for each round, called on the event loop.
     """
 
     def __init__(
@@ -157,28 +158,39 @@ class Upkeep:
         own: Sequence[Callable[[], object]],
         authority: Callable[[], bytes],
         store: Callable[[bytes], None],
+        periodic: Sequence[Callable[[], None]] = (),
     ) -> None:
+        self._periodic = periodic
         self.dates = dates
         self._own = own
         self._authority = authority
         self._store = store
-        self._stored = authority()
+        self._stored: bytes | None = None
 
     async def run(self) -> None:
         """Look at everything every 10 s until cancelled; at once over if there is nothing."""
+        loop, retry_at_s = asyncio.get_running_loop(), 0.0
         while self.dates.files:
             self.dates.warn()
             await asyncio.sleep(LOOK_INTERVAL_S)
+            for work in self._periodic:
+                work()
+            if loop.time() < retry_at_s:
+                continue
             try:
                 # Writing may take long on a slow disk.
                 await asyncio.to_thread(self._tend)
             except DiskFailed as error:
                 log.error("own certificates can not be renewed", extra={"reason": str(error)})
-                await asyncio.sleep(RETRY_S)
+                retry_at_s = loop.time() + RETRY_S
 
     def _tend(self) -> None:
         for renew in self._own:
             renew()
+        self.store_authority()
+
+    def store_authority(self) -> None:
+        """Store the client port's CA unless that is done already; raises DiskFailed."""
         bundle = self._authority()
         if bundle != self._stored:
             self._store(bundle)

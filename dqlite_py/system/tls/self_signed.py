@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import ipaddress
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dqlite_py.errors import StartRefused
@@ -66,7 +66,7 @@ def make_pair(hosts: Sequence[str], *, validity_years: int, now: datetime) -> tu
     return certificate.public_bytes(serialization.Encoding.PEM), key_pem(key)
 
 
-def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def key_pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> bytes:
     """Return a key as PEM without a passphrase."""
     return key.private_bytes(
         serialization.Encoding.PEM,
@@ -110,19 +110,31 @@ def _still_good(certificate_path: str, key_path: str, hosts: Sequence[str], now:
     return begins <= now and now + RENEW_BEFORE < ends
 
 
-def replace_files(contents: Mapping[str, bytes]) -> None:
+def replace_files(
+    contents: Mapping[str, bytes], prepare: Callable[[str, int], None] | None = None
+) -> None:
     """Write files of one folder, readable by the owner only and durable under their names.
 
     They get their names together, because connections that begin in between find no pair.
+    ``prepare`` gets the path and the descriptor of each new file, to change its owner or mode. If a
+    write fails, as on a full disk, no file is changed.
     """
-    for path, content in contents.items():
-        with suppress(FileNotFoundError):
-            os.unlink(path + ".tmp")
-        descriptor = os.open(path + ".tmp", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(descriptor)
+    try:
+        for path, content in contents.items():
+            with suppress(FileNotFoundError):
+                os.unlink(path + ".tmp")
+            descriptor = os.open(path + ".tmp", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            with os.fdopen(descriptor, "wb") as file:
+                if prepare is not None:
+                    prepare(path, descriptor)
+                file.write(content)
+                file.flush()
+                os.fsync(descriptor)
+    except OSError:
+        for path in contents:
+            with suppress(OSError):  # the first error is the one to report
+                os.unlink(path + ".tmp")
+        raise
     for path in contents:
         os.rename(path + ".tmp", path)
     folder = os.open(os.path.dirname(path), os.O_RDONLY)

@@ -1,0 +1,71 @@
+"""Closes established TLS connections when their CA is removed from the trusted file."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from dqlite_py.system.tls import der, pem
+
+log = logging.getLogger(__name__)
+
+_DER: Final = 2  # _ssl.ENCODING_DER
+_SUBJECT: Final = 4  # position in a certificate's signed fields, not counting the version
+
+Anchor = tuple[bytes, bytes]
+"""A CA's subject and public key. A renewed certificate of the same CA has the same anchor."""
+
+
+def anchor_of(certificate: bytes) -> Anchor:
+    """Return the anchor of a DER certificate; raise ValueError if it is malformed."""
+    signed = der.parts(der.parts(certificate)[0].whole)
+    fields = [field.whole for field in signed if field.tag != der.VERSION]
+    subject, key = fields[_SUBJECT : _SUBJECT + 2]
+    return subject, key
+
+
+def anchors_in(path: str) -> frozenset[Anchor]:
+    """Return the anchors of the certificates in a file; raise ValueError if it has none."""
+    return frozenset(anchor_of(block.der) for block in pem.bare(pem.certificates(path)))
+
+
+class EstablishedConnections:
+    """The verified connections of one TLS context. Event loop only.
+
+    An entry is keyed weakly by the connection's protocol, so it disappears with the connection.
+    """
+
+    def __init__(self) -> None:
+        self._trusted: frozenset[Anchor] = frozenset()
+        self._transports: WeakKeyDictionary[object, asyncio.Transport] = WeakKeyDictionary()
+
+    def add(self, protocol: object, transport: asyncio.Transport, tls: ssl.SSLObject) -> None:
+        """Track a connection. Close it if its CA was removed during its handshake."""
+        context: Any = tls.context
+        if context.anchors <= self._trusted or self._is_trusted(tls):
+            self._transports[protocol] = transport
+        else:
+            transport.abort()
+
+    def trust(self, anchors: frozenset[Anchor]) -> None:
+        """Set the trusted CAs, and close the connections that none of them has signed."""
+        removed, self._trusted = self._trusted - anchors, anchors
+        if not removed:
+            return
+        untrusted = [
+            transport
+            for transport in list(self._transports.values())
+            if not transport.is_closing()
+            and not self._is_trusted(transport.get_extra_info("ssl_object"))
+        ]
+        for transport in untrusted:
+            transport.abort()
+        if untrusted:
+            log.info("closed the connections of a removed CA", extra={"count": len(untrusted)})
+
+    def _is_trusted(self, tls: Any) -> bool:
+        chain = tls._sslobj.get_verified_chain() or ()  # noqa: SLF001 - public since Python 3.13
+        return any(anchor_of(link.public_bytes(_DER)) in self._trusted for link in chain)
