@@ -520,7 +520,7 @@ write_command() {
     run mkdir -p "$commands"
     write "$commands/dqlite-py" 755 <<END
 #!/bin/sh
-if [ -r "$settings/client.key" ]; then
+if [ -r "$settings/client.key" ] || [ "\${1-}" = certificate ]; then
     export "DQLITE_PY_ENDPOINTS=\${DQLITE_PY_ENDPOINTS-$endpoints}"
     export "DQLITE_PY_CACERT=\${DQLITE_PY_CACERT-$settings/ca.crt}"
     export "DQLITE_PY_CERT=\${DQLITE_PY_CERT-$settings/client.crt}"
@@ -591,16 +591,47 @@ write_token() {
     if [ -n "$dry_run" ]; then
         say "+ write $settings/token"
     else
-        if [ -z "$token" ]; then token=$("$program/bin/dqlite-py" token --generate); fi
+        if [ -z "$token" ]; then token=$("$program/bin/dqlite-py" token --generate) is_new_token=yes; fi
         printf '%s\n' "$token" | write "$settings/token" 600
         chown "$user" "$settings/token"
     fi
 }
 
-# Every machine signs its own certificates, because the token makes the same authority everywhere.
+# Create the cluster's CA or fetch it from another server, and write this machine's certificates.
 sign_certificates() {
     say "Signing certificates for $address in $settings"
     if [ -n "$dry_run" ]; then return; fi
+    if ! "$program/bin/python" -I -c 'import dqlite_py.cluster.enrollment' 2>/dev/null; then
+        derive_certificates
+        return
+    fi
+    peer_url=$(configured listen-peer-urls | head -n 1)
+    if [ -z "$peer_url" ]; then peer_url=https://$host:2380; fi
+    if [ -n "$is_new_token" ]; then peer_url=''; fi # no other cluster can know this machine
+    name=$(configured name | head -n 1)
+    set -- "--owner=$user" "--name=${name:-$(uname -n)}" "--peer-url=$peer_url"
+    if [ -n "$config_file" ]; then data=$(data_directory); else data=$state/data; fi
+    for name in server initial-cluster initial-cluster-state; do
+        set -- "$@" "--$name=$(configured $name | head -n 1)"
+    done
+    if is_witness; then set -- "$@" --witness; fi
+    if has_systemd; then set -- "$@" --can-resume; fi
+    set -f # a name may begin with a star
+    # shellcheck disable=SC2046 # names have no blanks
+    "$program/bin/python" -I -m dqlite_py.cli.provision "$@" "--data-dir=$data" "$settings" \
+        "$address" "$(uname -n)" localhost 127.0.0.1 $(values tls-san | tr , ' ') || exit 1
+    set +f
+}
+
+is_pending() { [ -e "$settings/certificates.pending" ]; }
+
+# Print the command that replaces placeholder certificates once another server runs.
+resume_command() {
+    say "$(say "$program/bin/python" | quoted) -I -m dqlite_py.cli.provision --resume $settings"
+}
+
+# For an earlier release of the program, in which every machine derives the CA from the token.
+derive_certificates() {
     set -f # a name may begin with a star
     # shellcheck disable=SC2046 # names have no blanks
     "$program/bin/python" -I - "$settings" "$address" "$(uname -n)" localhost 127.0.0.1 \
@@ -622,6 +653,14 @@ END
     chown "$user" "$settings"/server.* "$settings"/peer.*
 }
 
+has_managed_ca() {
+    "$program/bin/python" -I - "$settings/ca.crt" 2>/dev/null <<'END'
+import sys
+from dqlite_py.cluster.ca_names import is_managed
+sys.exit(not is_managed(sys.argv[1]))
+END
+}
+
 # Choose the URL schemes, and whether this script signs the certificates.
 choose_tls() {
     client=https peer=https
@@ -629,7 +668,8 @@ choose_tls() {
         if ! given listen-client-urls https:; then client=http; fi
         # Certificates that the operator put there are not replaced.
         if given cert-file "$settings/server.crt" && given token-file "$settings/token" &&
-            { [ -e "$settings/ca.key" ] || [ ! -e "$settings/server.crt" ]; }; then
+            { [ -e "$settings/ca.key" ] || [ ! -e "$settings/server.crt" ] ||
+                { is_witness && has_managed_ca; }; }; then
             signs=yes
         fi
     elif given server http: || given listen-client-urls http:; then
@@ -950,7 +990,7 @@ $(data_directory | resolved | directive RequiresMountsFor)
 StartLimitIntervalSec=0
 
 [Service]
-Type=notify
+Type=notify$(if is_pending; then say "${newline}ExecStartPre=+$(resume_command)${newline}TimeoutStartSec=infinity"; fi)
 ExecStart=$(command_line)
 ExecReload=/bin/kill -HUP \$MAINPID
 EnvironmentFile=-$environment
@@ -1035,7 +1075,7 @@ tell_what_next() {
 
 newline='
 '
-dry_run='' flags='' host='' is_upgrade='' package='' pins='' remote='' signs='' work=SCRATCH
+dry_run='' flags='' host='' is_new_token='' is_upgrade='' package='' pins='' remote='' signs='' work=SCRATCH
 source=${INSTALL_DQLITE_PY_SOURCE-}
 token=${DQLITE_PY_TOKEN-}
 token_file=${DQLITE_PY_TOKEN_FILE-}
@@ -1109,6 +1149,10 @@ if has_systemd; then
     write_unit
     start
 else
+    if is_pending; then
+        say "When another server is running, and before the first start, run this as root:"
+        resume_command
+    fi
     say "There is no systemd here. Let your own service manager run this as the user $user:"
     command_line
     say

@@ -25,6 +25,7 @@ EXIT_USAGE = 2
 
 # Subcommands are imported when they are used: a server must not carry tables and progress bars.
 COMMANDS = {
+    "certificate": ("dqlite_py.cli.certificate", "Issue certificates for users; replace the CA."),
     "completion": ("dqlite_py.cli.manual:completion", "Print what completes commands in a shell."),
     "demo": ("dqlite_py.cli.demo", "Start three servers here and show what they do."),
     "export": ("dqlite_py.cli.transfer:export_command", "Write a snapshot for k3s or etcd."),

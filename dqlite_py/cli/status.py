@@ -14,6 +14,7 @@ from dqlite_py.cli.members import role_in_list
 from dqlite_py.cli.nearest import GuidedCommand
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.survey import again, survey
+from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, is_managed_name
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import (
     Answer,
@@ -26,6 +27,7 @@ from dqlite_py.status.findings import (
     sqlite_versions,
 )
 from dqlite_py.status.wording import date_of, size_of
+from dqlite_py.system.tls.dates import AUTHORITY
 
 PATIENCE_S: Final = 3.0  # for what passes by itself; an election takes less
 PAUSE_S: Final = 0.1
@@ -59,8 +61,26 @@ def command(cluster: bool, endpoints: str, tls: ClientTls, output: str) -> int:
         _print_members(sight, everybody=cluster)
     for one in found:
         click.echo(f"dqlite-py: {one.text}", err=True)
+    for note in _ca_notes(sight):
+        click.echo(f"dqlite-py: note: {note}", err=True)
     # Whoever watches one server by this must not end it because another one is down.
     return 1 if any(cluster or not one.elsewhere for one in found) else 0
+
+
+def _ca_notes(sight: Sight) -> list[str]:
+    """Return advice about the CA. The cluster is healthy, so it does not affect the exit code."""
+    names = {
+        file.name
+        for answer in sight.answers
+        for file in answer.described.files
+        if file.kind == AUTHORITY and is_managed_name(file.name)
+    }
+    if len(names) > 1:
+        return ["a CA rotation is unfinished; `dqlite-py certificate status` shows the next steps"]
+    if DERIVED_CA_NAME in names:
+        problem = "the cluster's first token can sign certificates, because the CA derives from it"
+        return [f"{problem}; replace the CA with `dqlite-py certificate rotate-ca`"]
+    return []
 
 
 def _steady(sight: Sight, look: Callable[[Sight], Sight]) -> tuple[Sight, list[Finding]]:

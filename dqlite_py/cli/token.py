@@ -13,7 +13,8 @@ import click
 
 from dqlite_py.cli.nearest import GuidedCommand, GuidedGroup
 from dqlite_py.cluster import rotation
-from dqlite_py.cluster.tokens import TOKEN_FILE_NAME, Token
+from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, common_names, is_managed_name
+from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, TOKEN_FILE_NAME, Token
 from dqlite_py.config.loading import read_token
 from dqlite_py.errors import InvalidSetting, StartRefused
 from dqlite_py.journal import token_file
@@ -88,6 +89,30 @@ def rotate(data_dir: str, new_token: str | None, new_token_file: str | None) -> 
         "When all have it, run `dqlite-py token forget` on each, and restart it once more.",
     ):
         click.echo(line, err=True)
+    _warn_of_ca(path, token)
+
+
+def _warn_of_ca(path: Path, token: Token | None) -> None:
+    """Say that a new token does not revoke what the former one gave access to."""
+    names = common_names(str(path / PKI_FOLDER / AUTHORITY_FILE))
+    if not any(map(is_managed_name, names)):
+        return
+    if DERIVED_CA_NAME in names:
+        cause = "The CA's key derives from the cluster's first token, which can still sign"
+    else:
+        cause = "A holder of the former token may have fetched the CA's key, and could still sign"
+    click.echo(
+        f"Warning: changing the token does not change the CA. {cause} valid certificates. After "
+        "`dqlite-py token forget` and a restart on every member, run `dqlite-py certificate "
+        "rotate-ca`.",
+        err=True,
+    )
+    if token is not None and len(token.text) < CA_TOKEN_MIN_LENGTH:
+        click.echo(
+            f"Warning: rotating the CA and installing further machines need a token of at least "
+            f"{CA_TOKEN_MIN_LENGTH} characters; `dqlite-py token --generate` makes one.",
+            err=True,
+        )
 
 
 @command.command("forget")
@@ -98,6 +123,8 @@ def forget(data_dir: str) -> None:
     with _as_owner(path):
         had = rotation.forget(str(path))
     click.echo("Restart this server." if had else "There is no former secret here.")
+    if had:
+        _warn_of_ca(path, None)
 
 
 @contextmanager

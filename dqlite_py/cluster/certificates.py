@@ -1,176 +1,254 @@
-"""Certificates that one secret is enough for: each machine signs its own.
-
-The key of the cluster's authority is derived from the token. So every machine that knows the token
-has the same authority, and nothing has to be copied between them. Whoever knows the token may join,
-and with this module also sign what clients show; nobody else can do either.
-"""
+"""One machine's certificate directory: the trusted CAs, their keys, and the machine's own pairs."""
 
 from __future__ import annotations
 
-import hmac
+import fcntl
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from stat import S_IMODE
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster import signing
+from dqlite_py.cluster.ca_names import CA_FILE, CA_KEY_FILES, CLIENT, PEER, SERVER, is_managed
+from dqlite_py.cluster.signing import Ca, PrivateKey, Profile, is_signed_by, to_pem
+from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, TOKEN_FILE_NAME, Token
 from dqlite_py.errors import InvalidSetting, StartRefused
+from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.tls.self_signed import key_pem, replace_files, subject_names
 
-AUTHORITY = "ca"
-CLIENT = "client"  # for k3s, etcdctl and whoever else asks
-PAIRS = ("server", "peer", CLIENT)
-# The authority's certificate shows everybody a public key, by which a short secret can be guessed.
-TOKEN_MIN_LENGTH = 32
-KEY_LABEL = b"dqlite-py authority key 1"
-ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # of P-256's group
-# Fixed, so that the certificate is the same on each machine, whatever its clock says.
-BEGIN = datetime(2025, 1, 1, tzinfo=UTC)
-END = datetime(2065, 1, 1, tzinfo=UTC)
-LASTS = timedelta(days=3650)
+PAIRS = (SERVER, PEER, CLIENT)
 RENEW_BEFORE = timedelta(days=365)
+
+Sign = Callable[[Profile, ec.EllipticCurvePublicKey], x509.Certificate]
 
 
 def write_certificates(folder: str, secret: str, hosts: Sequence[str]) -> list[str]:
-    """Make what is missing of ca, server, peer and client in ``folder``, each as .crt and .key.
+    """Create the missing or outdated files of ca, server, peer and client in ``folder``.
 
-    Args:
-        folder: must exist. An authority that lies there is used; it need not be the token's.
-        secret: the cluster's token.
-        hosts: the addresses and names by which this machine is reached.
+    An existing CA is used. A new CA is random, with one exception: the `install.sh` of earlier
+    releases, which stores the token in ``folder`` before it calls this function on every machine,
+    cannot fetch a CA. It gets the CA that derives from ``secret``, as it expects.
 
-    A pair is kept while it is of this authority, fits the hosts and lasts another year. Returns the
-    names of those that were made. All files are for their owner alone, and durable. Raises
-    InvalidSetting if the token can be guessed, StartRefused if the authority's files do not do, and
-    OSError.
+    Returns the names of the pairs that were written. Raises InvalidSetting if the token is too
+    short, StartRefused if the CA's files are unusable, and OSError.
     """
-    authority, key = _authority(folder, secret)
-    made = []
-    for name in PAIRS:
-        names = [CLIENT] if name == CLIENT else hosts
-        if not _still_good(f"{folder}/{name}", names, authority):
-            certificate, own_key = _signed(name, names, authority, key)
-            replace_files({f"{folder}/{name}.key": own_key, f"{folder}/{name}.crt": certificate})
-            made.append(name)
-    return made
+    directory = CertificateDirectory(folder)
+    if not directory.has(CA_FILE):
+        token = Token.parse(secret)
+        require_long(token)
+        ca = signing.derived_ca(token) if directory.has(TOKEN_FILE_NAME) else signing.random_ca()
+        directory.store_cas([ca.certificate], [ca.key])
+    ca = directory.ca(directory.issuer())
+    return directory.renew(machine_profiles(hosts, witness=False), ca.certificate, ca.sign)
 
 
-def _authority(folder: str, secret: str) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    path = f"{folder}/{AUTHORITY}"
-    if not os.path.exists(f"{path}.crt"):
-        key = authority_key(secret)
-        certificate = _self_signed(key).public_bytes(serialization.Encoding.PEM)
-        replace_files({f"{path}.key": key_pem(key), f"{path}.crt": certificate})
-    try:
-        with open(f"{path}.crt", "rb") as file:
-            authority = x509.load_pem_x509_certificate(file.read())
-        with open(f"{path}.key", "rb") as file:
-            own = serialization.load_pem_private_key(file.read(), None)
-    except (FileNotFoundError, ValueError, TypeError) as error:
-        raise StartRefused(reason=f"{path}.crt needs its key in {path}.key: {error}") from None
-    if not isinstance(own, ec.EllipticCurvePrivateKey) or own.public_key() != (
-        authority.public_key()
-    ):
-        raise StartRefused(reason=f"{path}.key is not the key of {path}.crt, or not of P-256")
-    return authority, own
-
-
-def authority_key(secret: str) -> ec.EllipticCurvePrivateKey:
-    """Return the key that belongs to a token; raise InvalidSetting if that is too short."""
-    token = Token.parse(secret)
-    if len(token.text) < TOKEN_MIN_LENGTH:
+def require_long(token: Token) -> None:
+    """Raise InvalidSetting if the token is too short to protect a CA's key."""
+    if len(token.text) < CA_TOKEN_MIN_LENGTH:
         raise InvalidSetting(
             setting="token",
-            reason=f"must have {TOKEN_MIN_LENGTH} characters or more to make certificates from; "
-            "`dqlite-py token --generate` makes a good one",
+            reason=f"must have {CA_TOKEN_MIN_LENGTH} characters or more, because it protects the "
+            "CA's key; `dqlite-py token --generate` makes a good one",
         )
-    # Twice as many bits as needed leave no number more likely than another.
-    number = int.from_bytes(hmac.digest(token.key, KEY_LABEL, "sha512"), "big")
-    return ec.derive_private_key(number % (ORDER - 1) + 1, ec.SECP256R1())
 
 
-def _self_signed(key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
-    name = _name("dqlite-py")
-    builder = (
-        _builder(name, name, key.public_key(), END)
-        .serial_number(1)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_key_usage(signs=True), critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-    )
-    try:
-        return builder.sign(key, hashes.SHA256(), ecdsa_deterministic=True)
-    except UnsupportedAlgorithm:  # OpenSSL before 3.2: as good, only not the same bytes everywhere
-        return builder.sign(key, hashes.SHA256())
+def machine_profiles(hosts: Sequence[str], *, witness: bool) -> dict[str, Profile]:
+    """Return the pairs that a server or a witness needs, by file name."""
+    if witness:
+        return dict.fromkeys((SERVER, PEER), signing.witness_profile(hosts))
+    return {
+        # First, so that a machine whose server and peer pairs are new has a new client pair too.
+        CLIENT: Profile(CLIENT, (CLIENT,)),
+        SERVER: Profile(SERVER, tuple(hosts), serves=True),
+        PEER: Profile(PEER, tuple(hosts), serves=True),
+    }
 
 
-def _signed(
-    name: str,
-    hosts: Sequence[str],
-    authority: x509.Certificate,
-    authority_key: ec.EllipticCurvePrivateKey,
-) -> tuple[bytes, bytes]:
-    """Return a certificate and its key, both PEM; members dial and answer with the same one."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if name != CLIENT:
-        uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
-    issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
-    # A machine whose clock is not set yet makes no certificate that is over.
-    end = min(max(datetime.now(UTC), BEGIN) + LASTS, authority.not_valid_after_utc)
-    certificate = (
-        _builder(_name(name), authority.subject, key.public_key(), end)
-        .serial_number(x509.random_serial_number())
-        .add_extension(x509.SubjectAlternativeName(subject_names(hosts)), critical=False)
-        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_key_usage(signs=False), critical=True)
-        .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
-        .add_extension(issuer, critical=False)
-        .sign(authority_key, hashes.SHA256())
-    )
-    return certificate.public_bytes(serialization.Encoding.PEM), key_pem(key)
+class CertificateDirectory:
+    """Reads and writes the files of one machine. Writes are durable and raise OSError.
 
+    A replaced file keeps its owner and mode. ``owner_uid`` gets the new files that the server
+    reads; by default it is the owner of the peer key.
+    """
 
-def _name(common_name: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+    def __init__(self, folder: str, owner_uid: int | None = None) -> None:
+        self.folder = folder
+        self._owner_uid = owner_uid
 
+    def path(self, name: str) -> str:
+        """Return the path of a file in the directory."""
+        return os.path.join(self.folder, name)
 
-def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, end: datetime
-) -> x509.CertificateBuilder:
-    named = x509.CertificateBuilder().subject_name(subject).issuer_name(issuer).public_key(key)
-    return named.not_valid_before(BEGIN).not_valid_after(end)
+    def has(self, name: str) -> bool:
+        """Tell whether a file exists."""
+        return os.path.exists(self.path(name))
 
+    @property
+    def is_managed(self) -> bool:
+        """Whether this program created the CAs."""
+        return is_managed(self.path(CA_FILE))
 
-def _key_usage(*, signs: bool) -> x509.KeyUsage:
-    return x509.KeyUsage(
-        digital_signature=not signs,
-        content_commitment=False,
-        key_encipherment=False,
-        data_encipherment=False,
-        key_agreement=False,
-        key_cert_sign=signs,
-        crl_sign=signs,
-        encipher_only=False,
-        decipher_only=False,
-    )
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Exclude other writers, and complete a write that was interrupted between two renames."""
+        descriptor = os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                reason = f"another command is changing the certificates in {self.folder}; retry"
+                raise StartRefused(reason=reason) from None
+            self._recover()
+            yield
+        finally:
+            os.close(descriptor)
 
+    def _recover(self) -> None:
+        for name in PAIRS:
+            key, staged = self._key(f"{name}.key"), self.certificate(f"{name}.crt.tmp")
+            if key is not None and staged is not None and staged.public_key() == key.public_key():
+                self._rename(f"{name}.crt.tmp", f"{name}.crt")
+        if self.is_managed and len(self.cas()) == 1 and self.has(CA_KEY_FILES[1]):
+            key = self._key(CA_KEY_FILES[1])
+            if key is not None and key.public_key() == self.cas()[0].public_key():
+                self._rename(CA_KEY_FILES[1], CA_KEY_FILES[0])
 
-def _still_good(path: str, hosts: Sequence[str], authority: x509.Certificate) -> bool:
-    try:
-        with open(f"{path}.crt", "rb") as file:
-            certificate = x509.load_pem_x509_certificate(file.read())
-        with open(f"{path}.key", "rb") as file:
-            key = serialization.load_pem_private_key(file.read(), None)
-        certificate.verify_directly_issued_by(authority)
-        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (OSError, ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound):
-        return False  # none yet, damaged, or another authority's: it is made anew
-    ends = certificate.not_valid_after_utc
-    fits = {*subject_names(hosts)} <= {*names} and key.public_key() == certificate.public_key()
-    return fits and datetime.now(UTC) + RENEW_BEFORE < ends
+    # --- CAs ----------------------------------------------------------------------------------
+    def cas(self) -> list[x509.Certificate]:
+        """Return the trusted CAs, the oldest first. Raises StartRefused."""
+        try:
+            with open(self.path(CA_FILE), "rb") as file:
+                return x509.load_pem_x509_certificates(file.read())
+        except (OSError, ValueError) as error:
+            raise StartRefused(reason=f"cannot read {self.path(CA_FILE)}: {error}") from None
+
+    def issuer(self) -> x509.Certificate:
+        """Return the trusted CA that signed the peer certificate, or else the oldest."""
+        return next((ca for ca in self.cas() if self.is_issued_by(PEER, ca)), self.cas()[0])
+
+    def key_of(self, ca: x509.Certificate) -> PrivateKey | None:
+        """Return the key of a CA, or None if it is missing or unreadable."""
+        keys = filter(None, map(self._key, CA_KEY_FILES))
+        return next((key for key in keys if key.public_key() == ca.public_key()), None)
+
+    def ca(self, certificate: x509.Certificate) -> Ca:
+        """Return a CA with its key; raise StartRefused if the key is not here."""
+        key = self.key_of(certificate)
+        if key is None:
+            path = self.path(CA_KEY_FILES[self.cas()[1:] == [certificate]])
+            raise StartRefused(
+                reason=f"{path} is missing, unreadable, or not the key of {self.path(CA_FILE)}"
+            )
+        return Ca(certificate, key)
+
+    def store_cas(self, cas: Sequence[x509.Certificate], keys: Sequence[PrivateKey]) -> None:
+        """Trust exactly ``cas``. ``keys`` are theirs, in the same order, or empty on a witness."""
+        files = {name: key_pem(key) for name, key in zip(CA_KEY_FILES, keys, strict=False)}
+        self._write({**files, CA_FILE: to_pem(*cas)})
+        self.remove(*CA_KEY_FILES[len(keys) :])
+
+    def add_ca(self, ca: x509.Certificate, key: PrivateKey | None) -> None:
+        """Trust ``ca`` beside the oldest CA."""
+        files = {} if key is None else {CA_KEY_FILES[1]: key_pem(key)}
+        self._write({**files, CA_FILE: to_pem(self.cas()[0], ca)})
+
+    def drop_new_ca(self) -> None:
+        """Undo `add_ca`."""
+        self._write({CA_FILE: to_pem(self.cas()[0])})
+        self.remove(CA_KEY_FILES[1])
+
+    def drop_old_ca(self) -> None:
+        """Trust only the newest CA, and delete the key of the other."""
+        self._write({CA_FILE: to_pem(self.cas()[-1])})
+        self._recover()
+
+    # --- pairs --------------------------------------------------------------------------------
+    def certificate(self, file_name: str) -> x509.Certificate | None:
+        """Return the certificate in a file, or None if it is missing or damaged."""
+        try:
+            with open(self.path(file_name), "rb") as file:
+                return x509.load_pem_x509_certificate(file.read())
+        except (OSError, ValueError):
+            return None
+
+    def is_issued_by(self, name: str, ca: x509.Certificate) -> bool:
+        """Tell whether ``ca`` signed the certificate of a pair."""
+        certificate = self.certificate(f"{name}.crt")
+        return certificate is not None and is_signed_by(certificate, ca)
+
+    def hosts(self, name: str) -> tuple[str, ...]:
+        """Return the names and addresses in the certificate of a pair; empty if there is none."""
+        certificate = self.certificate(f"{name}.crt")
+        for extension in () if certificate is None else certificate.extensions:
+            if isinstance(extension.value, x509.SubjectAlternativeName):
+                return tuple(str(host.value) for host in extension.value)
+        return ()
+
+    def renew(self, profiles: Mapping[str, Profile], ca: x509.Certificate, sign: Sign) -> list[str]:
+        """Replace each pair that ``ca`` did not sign, lacks a host or expires within a year.
+
+        Every new certificate has a new key. Returns the names of the replaced pairs.
+        """
+        renewed = [name for name in profiles if not self._is_current(name, profiles[name], ca)]
+        for name in renewed:
+            key = signing.new_key()
+            certificate = sign(profiles[name], key.public_key())
+            self._write({f"{name}.key": key_pem(key), f"{name}.crt": to_pem(certificate)})
+        return [name for name in PAIRS if name in renewed]
+
+    def _is_current(self, name: str, profile: Profile, ca: x509.Certificate) -> bool:
+        certificate, key = self.certificate(f"{name}.crt"), self._key(f"{name}.key")
+        if certificate is None or key is None or key.public_key() != certificate.public_key():
+            return False
+        return (
+            is_signed_by(certificate, ca)
+            and {*subject_names(profile.hosts)} <= {*subject_names(self.hosts(name))}
+            and datetime.now(UTC) + RENEW_BEFORE < certificate.not_valid_after_utc
+        )
+
+    # --- files --------------------------------------------------------------------------------
+    def remove(self, *names: str) -> None:
+        """Delete files if they exist."""
+        for name in names:
+            with suppress(FileNotFoundError):
+                os.unlink(self.path(name))
+        OsDisk().sync_dir(self.folder)
+
+    def _rename(self, name: str, new_name: str) -> None:
+        os.rename(self.path(name), self.path(new_name))
+        OsDisk().sync_dir(self.folder)
+
+    def _key(self, name: str) -> PrivateKey | None:
+        try:
+            with open(self.path(name), "rb") as file:
+                key = serialization.load_pem_private_key(file.read(), None)
+        except (OSError, ValueError, TypeError, UnsupportedAlgorithm):
+            return None
+        return key if isinstance(key, PrivateKey) else None
+
+    def _write(self, contents: Mapping[str, bytes]) -> None:
+        replace_files({self.path(name): data for name, data in contents.items()}, self._set_access)
+
+    def _set_access(self, path: str, descriptor: int) -> None:
+        name = os.path.basename(path)
+        if os.path.exists(path):
+            before = os.stat(path)
+            owner, mode = (before.st_uid, before.st_gid), S_IMODE(before.st_mode)
+        else:
+            is_for_server = name != CA_FILE and not name.startswith(CLIENT)
+            owner = (self._server_uid() if is_for_server else -1, -1)
+            mode = 0o644 if name == CA_FILE else 0o600
+        if os.geteuid() == 0:
+            os.fchown(descriptor, *owner)
+        os.fchmod(descriptor, mode)
+
+    def _server_uid(self) -> int:
+        if self._owner_uid is not None:
+            return self._owner_uid
+        return os.stat(self.path(f"{PEER}.key")).st_uid if self.has(f"{PEER}.key") else -1

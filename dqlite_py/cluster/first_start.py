@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum
@@ -29,9 +29,10 @@ from dqlite_py.cluster.beginning import (
     load_missed,
     store_missed,
 )
+from dqlite_py.cluster.ca_names import is_witness_certificate
 from dqlite_py.cluster.gathering import Gathering, Newcomer, Proof, Roster
 from dqlite_py.cluster.join import JoinRequest
-from dqlite_py.cluster.joiner import join, require_accepted, require_fit
+from dqlite_py.cluster.joiner import enrollment_status, join, require_accepted, require_fit
 from dqlite_py.cluster.tokens import Token
 from dqlite_py.cluster.visits import FIRST_FRAME_BYTES
 from dqlite_py.config import (
@@ -196,7 +197,7 @@ class FirstStart:
         newcomer = Newcomer(
             own.name,
             own.advertise_peer_urls,
-            own.advertise_client_urls,
+            () if self._config.join.witness else own.advertise_client_urls,
             ensure_mark(self._datadir, secrets.token_bytes),
             roster.digest,
         )
@@ -210,6 +211,8 @@ class FirstStart:
         token = Token.parse(config.join.token)
         _require_reachable(own, config.join)
         require_fit(peer, own.advertise_peer_urls)
+        if config.join.witness and (status := await self._status_for_witness(token)):
+            return await self._enter_as_witness(status, token)
         client_urls = () if config.join.witness else own.advertise_client_urls
         request = JoinRequest(own.name, own.advertise_peer_urls, client_urls)
         dialling = None if self._peers is None else self._peers.dialling
@@ -223,6 +226,28 @@ class FirstStart:
         )
         identity = Identity(answer.cluster_id, answer.member_id, own.name)
         return joining_member(identity, answer.members, token)
+
+    async def _status_for_witness(self, token: Token) -> Mapping[str, Any] | None:
+        """Return a server's enrollment status if client ports refuse this witness's certificate."""
+        if not is_witness_certificate(self._joining.certificate):
+            return None
+        return await enrollment_status(self._config.join.server, token, WAY_BACK_S)
+
+    async def _enter_as_witness(self, status: Mapping[str, Any], token: Token) -> Beginning:
+        """Join through the peer ports of the members that ``status`` lists."""
+        own = self._config.member
+        others = [
+            (f"member {member['id']:x}", tuple(member["peer_urls"]))
+            for member in status["members"]
+            if member["client_urls"]
+        ]
+        roster = Roster(((own.name, own.advertise_peer_urls), *others), "", founds=False)
+        try:
+            async with asyncio.timeout(2 * WAY_BACK_S):
+                return await self._gather_with(roster, Proof(token))
+        except TimeoutError:
+            reason = f"the cluster did not admit this witness within {2 * WAY_BACK_S:g} s"
+            raise StartRefused(reason=f"{reason}; the warnings above give the cause") from None
 
 
 def _require_reachable(own: MemberConfig, join: JoinConfig) -> None:

@@ -16,10 +16,13 @@ import threading
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from google.protobuf.message import Message
 
+from dqlite_py.cluster import enrollment
+from dqlite_py.cluster.ca_names import is_witness_certificate
+from dqlite_py.cluster.enrollment import EnrollmentFailed, Failure
 from dqlite_py.cluster.join import (
     NONCE_BYTES,
     VERSION,
@@ -233,6 +236,8 @@ async def cluster_id_at(urls: Sequence[str], token: Token, own: TlsFiles) -> int
 
     Raises StartRefused if none responds, or if it does not share the token.
     """
+    if is_witness_certificate(own.certificate) and (status := await enrollment_status(urls, token)):
+        return int(status["cluster_id"])
     failures = []
     for url in urls:
         try:
@@ -248,6 +253,31 @@ async def cluster_id_at(urls: Sequence[str], token: Token, own: TlsFiles) -> int
         reason=f"cannot reach the cluster ({'; '.join(failures)}); name a running server with "
         "--server URL"
     )
+
+
+async def enrollment_status(
+    urls: Sequence[str], token: Token, wait_s: float = 0.0
+) -> dict[str, Any] | None:
+    """Return the enrollment status of the first server that responds within about ``wait_s``.
+
+    Returns None if that server runs an earlier release. Raises StartRefused.
+    """
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + wait_s
+    while True:
+        failures = []
+        for url in urls:
+            try:
+                return await in_own_thread(partial(enrollment.call, url, token, enrollment.STATUS))
+            except EnrollmentFailed as error:
+                if error.failure is Failure.UNSUPPORTED:
+                    return None
+                if error.failure is not Failure.UNREACHABLE:
+                    raise StartRefused(reason=f"could not join through {error}") from None
+                failures.append(str(error))
+        if loop.time() >= deadline_s:
+            raise StartRefused(reason=f"cannot reach the cluster ({'; '.join(failures)}){NOBODY}")
+        await asyncio.sleep(RETRY_S)
 
 
 def _refused_call(url: str, refusal: Refused) -> str:

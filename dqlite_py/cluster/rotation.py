@@ -16,6 +16,11 @@ from dqlite_py.seams import replace_file
 from dqlite_py.system.disk import OsDisk
 
 
+def load_own(folder: str) -> Token | None:
+    """Return the newest secret of a data directory, if it has one. Raises as `load_former`."""
+    return _load(f"{folder}/{TOKEN_FILE_NAME}")
+
+
 def load_former(folder: str) -> Token | None:
     """Return the secret that a data directory's member takes besides its own, if there is one.
 
@@ -30,7 +35,7 @@ def rotate(folder: str, new: Token) -> None:
     Giving the same again changes nothing. Raises StartRefused while another change is under way,
     CorruptFile and its kin, and OSError.
     """
-    own, former = _load(f"{folder}/{TOKEN_FILE_NAME}"), load_former(folder)
+    own, former = load_own(folder), load_former(folder)
     if own is None:
         raise FileNotFoundError(f"{folder}/{TOKEN_FILE_NAME}")
     if own.matches(new):

@@ -24,6 +24,7 @@ FORMER_TOKEN_FILE_NAME = "token.former"  # noqa: S105 - beside it, until all mem
 GENERATED_BYTES = 32
 TEXT_MIN_LENGTH = 6
 TEXT_MAX_LENGTH = 512
+CA_TOKEN_MIN_LENGTH = 32  # where the token alone protects the key of a CA
 # Makes guessing a short token from recorded proofs slow; paid once at every start.
 KEY_ROUNDS = 50_000
 KEY_SALT = b"dqlite-py cluster key 1"

@@ -199,6 +199,9 @@ async def _begin(
     stop: asyncio.Event | None,
 ) -> Beginning:
     """Found or join a cluster, with the data of a snapshot if there is one for the new cluster."""
+    if config.join.token and security.enrollment is not None:
+        # The other servers of --initial-cluster need the CA before the cluster can be founded.
+        security.serve_enrollment(Token.parse(config.join.token))
     staged = await _unless(stop, _staged(config, datadir, disk))
     first = FirstStart(
         config,

@@ -12,6 +12,7 @@ from dqlite_py.api.figures import ServerCounts
 from dqlite_py.api.status import status_of
 from dqlite_py.api.version import PRODUCT_VERSION
 from dqlite_py.cluster import ids
+from dqlite_py.cluster.enrollment_service import MemberView
 from dqlite_py.config import DEFAULT_PEER_URLS, ServerConfig
 from dqlite_py.errors import DqliteError, Fatal, StartRefused
 from dqlite_py.kv.machine import EtcdMachine
@@ -95,6 +96,7 @@ async def _build_and_run(
             parts.transport.accept_too(membership.token.former.key)
         replica = Replica(parts)
         services = Services(config, membership, replica, machine, world, limits)
+        _serve_enrollment(config, membership, replica, machine)
         ports = Ports(
             *(config, membership.security, replica, machine, services, counts), membership.token
         )
@@ -104,6 +106,18 @@ async def _build_and_run(
         workers.close()
         await workers.ended(THREAD_JOIN_S)
         membership.datadir.close()
+
+
+def _serve_enrollment(
+    config: ServerConfig, membership: Membership, replica: Replica, machine: EtcdMachine
+) -> None:
+    def authenticates_certificates() -> bool:
+        return config.security.client.client_cert_auth and not machine.auth.is_off
+
+    view = MemberView(
+        replica.cluster_id, replica.member_id, replica.members, authenticates_certificates
+    )
+    membership.security.serve_enrollment(membership.token, view)
 
 
 def _replica_limits(config: ServerConfig, direct_readers: int) -> ReplicaLimits:

@@ -9,6 +9,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from dqlite_py.cluster.ca_names import USER_UNIT, WITNESS_UNIT
+from dqlite_py.cluster.enrollment_service import EnrollmentService, MemberView
+from dqlite_py.cluster.tokens import Token
 from dqlite_py.config import (
     Endpoint,
     JwtConfig,
@@ -16,7 +19,7 @@ from dqlite_py.config import (
     ServerConfig,
     TlsConfig,
 )
-from dqlite_py.errors import DiskFailed, StartRefused
+from dqlite_py.errors import DiskFull, StartRefused, disk_failure
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk, replace_file
@@ -24,6 +27,7 @@ from dqlite_py.system.network import NetworkTls
 from dqlite_py.system.tls.authority import find_authority
 from dqlite_py.system.tls.contexts import (
     Allowed,
+    FollowingContext,
     Refusals,
     TlsFiles,
     TlsPolicy,
@@ -83,6 +87,12 @@ class Security:
     joining: TlsFiles  # what is shown to a server that is joined through, and trusted
     upkeep: Upkeep  # of all these files, while the server runs
     signing: SigningKeys | None = None  # of JSON web tokens
+    enrollment: EnrollmentService | None = None  # only with the certificates of install.sh
+
+    def serve_enrollment(self, token: Token, view: MemberView | None = None) -> None:
+        """Serve machines that know ``token``; ``view`` is None until the member runs."""
+        if self.enrollment is not None:
+            self.enrollment.token, self.enrollment.view = token, view
 
 
 def secure(
@@ -106,23 +116,40 @@ def secure(
     pairs = _own_pairs(config, datadir)
     files = {port: _files(side, pairs.get(port)) for port, side in sides.items() if side.enabled}
     clients, authority, peers = None, None, None
+    enrollment = EnrollmentService.for_ca_files(*(each.authorities for each in files.values()))
     if "client" in files:
-        clients = _clients(settings.client, files["client"], policy, refusals["client"])
+        clients = _clients(settings.client, files["client"], policy, refusals["client"], enrollment)
         authority = ClientAuthority(files["client"])
     if "peer" in files:
-        peers = _peers(settings.peer, files["peer"], policy, refusals["peer"])
+        peers = _peers(settings.peer, files["peer"], policy, refusals["peer"], enrollment)
     store = partial(_store_authority, disk, datadir)
-    store(b"" if authority is None else authority.pem())
     watched = [one for port in files for one in _watched(port, sides[port], files[port])]
     upkeep = Upkeep(
         CertificateDates(watched),
         list(pairs.values()),
         bytes if authority is None else authority.pem,
         store,
+        _periodic_work(clients, peers, enrollment),
     )
+    try:
+        upkeep.store_authority()
+    except DiskFull as error:  # it is retried while the server runs
+        log.warning("`dqlite-py token` may name an outdated CA", extra={"reason": str(error)})
     upkeep.dates.warn()
     signing = _signing(config.authentication.jwt)
-    return Security(clients, authority, peers, joining_files(settings), upkeep, signing)
+    return Security(clients, authority, peers, joining_files(settings), upkeep, signing, enrollment)
+
+
+def _periodic_work(
+    clients: ssl.SSLContext | None, peers: NetworkTls | None, enrollment: EnrollmentService | None
+) -> list[Callable[[], None]]:
+    """Return what closes the connections of removed CAs; enrollment requests trigger it too."""
+    contexts = [clients] if peers is None else [clients, peers.listening, peers.dialling]
+    work = [each.close_untrusted for each in contexts if isinstance(each, FollowingContext)]
+    if enrollment is None:
+        return work
+    enrollment.refreshers = work
+    return [*work, enrollment.end_audit_window]
 
 
 def _watched(port: str, side: TlsConfig, files: TlsFiles) -> list[Watched]:
@@ -137,7 +164,11 @@ def _watched(port: str, side: TlsConfig, files: TlsFiles) -> list[Watched]:
 
 
 def _clients(
-    side: TlsConfig, files: TlsFiles, policy: TlsPolicy, refusals: Refusals
+    side: TlsConfig,
+    files: TlsFiles,
+    policy: TlsPolicy,
+    refusals: Refusals,
+    enrollment: EnrollmentService | None,
 ) -> ssl.SSLContext:
     return server_context(
         files,
@@ -145,17 +176,25 @@ def _clients(
         verify_clients=side.verifies_clients,
         alpn=CLIENT_ALPN,
         refusals=refusals,
-        allowed=Allowed(hosts=side.allowed_hosts),
+        allowed=Allowed(hosts=side.allowed_hosts, refused_unit=WITNESS_UNIT),
+        responder=enrollment,
     )
 
 
-def _peers(side: TlsConfig, files: TlsFiles, policy: TlsPolicy, refusals: Refusals) -> NetworkTls:
+def _peers(
+    side: TlsConfig,
+    files: TlsFiles,
+    policy: TlsPolicy,
+    refusals: Refusals,
+    enrollment: EnrollmentService | None,
+) -> NetworkTls:
     listening = server_context(
         files,
         policy=policy,
         verify_clients=side.verifies_clients,
         refusals=refusals,
-        allowed=Allowed(side.allowed_names, side.allowed_hosts),
+        allowed=Allowed(side.allowed_names, side.allowed_hosts, refused_unit=USER_UNIT),
+        responder=enrollment,
     )
     dialling = client_context(
         _dialled_with(side, files),
@@ -213,7 +252,12 @@ def _ensure_pair(
             now=now_utc(),
         )
     except OSError as error:
-        raise DiskFailed(path=folder, detail=str(error)) from error
+        failure = disk_failure(folder, error)
+        pair = f"{folder}/auto-{port}.crt", f"{folder}/auto-{port}.key"
+        if not isinstance(failure, DiskFull) or not all(map(os.path.exists, pair)):
+            raise failure from error
+        log.warning("a certificate cannot be renewed yet", extra={"reason": str(failure)})
+        return pair
 
 
 def _files(side: TlsConfig, own: OwnPair | None) -> TlsFiles:
@@ -250,13 +294,15 @@ def _store_authority(disk: Disk, datadir: DataDir, bundle: bytes) -> None:
     """Leave the bundle where ``dqlite-py token`` finds it; remove what is not true any more."""
     path = datadir.authority_path
     try:
+        if bundle and disk.exists(path) and disk.read(path) == bundle:
+            return
         if bundle:
             disk.mkdir(os.path.dirname(path))
             replace_file(disk, path, bundle)
         elif disk.exists(path):
             disk.unlink(path)
     except OSError as error:
-        raise DiskFailed(path=path, detail=str(error)) from error
+        raise disk_failure(path, error) from error
 
 
 def _policy(settings: SecurityConfig) -> TlsPolicy:

@@ -11,10 +11,12 @@ import json
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from random import SystemRandom
 from typing import Final
 
 from dqlite_py.api.version import PRODUCT_VERSION, SERVER_VERSION
+from dqlite_py.cluster.enrollment_service import MemberView
 from dqlite_py.cluster.tokens import FORMER_TOKEN_FILE_NAME, Token
 from dqlite_py.config import DEFAULT_PEER_URLS, Endpoint, ServerConfig
 from dqlite_py.errors import CorruptFile, DqliteError, Fatal, StartRefused
@@ -28,6 +30,7 @@ from dqlite_py.replica.witness import Outside, TailLimits, Witness, WitnessSetti
 from dqlite_py.seams import Disk
 from dqlite_py.server.kind import require_kind
 from dqlite_py.server.tls import Security, secure
+from dqlite_py.system import audit
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.listening import BACKLOG, listen_at
@@ -60,7 +63,7 @@ async def run_witness(config: ServerConfig, stop: asyncio.Event, ready: Callable
         security = secure(config, datadir, disk)
         network = TcpNetwork(security.peers, reuse_port=config.serving.reuse_port)
         outside = Outside(SystemClock(), workers, disk, network, SystemRandom())
-        witness = await _open(config, datadir, outside)
+        witness = await _open(config, datadir, outside, security)
         try:
             return await _serve(config, security, witness, stop, ready)
         finally:
@@ -71,7 +74,9 @@ async def run_witness(config: ServerConfig, stop: asyncio.Event, ready: Callable
         datadir.close()
 
 
-async def _open(config: ServerConfig, datadir: DataDir, outside: Outside) -> Witness:
+async def _open(
+    config: ServerConfig, datadir: DataDir, outside: Outside, security: Security
+) -> Witness:
     raft, urls = config.raft, config.member.advertise_peer_urls
     token, former = _secrets(outside.disk, datadir)
     limits = StorageLimits(cache_bytes=RECENT_BYTES, step_bytes=ZEROED_BYTES)
@@ -102,7 +107,12 @@ async def _open(config: ServerConfig, datadir: DataDir, outside: Outside) -> Wit
     witness = Witness(datadir, outside, settings, worker, manifest, storage)
     if former is not None:
         witness.transport.accept_too(former.key)
+        audit.write("token.rotate")
     witness.calls.register(SIGN_CALL, _give_sign)
+    view = MemberView(
+        witness.cluster_id, witness.member_id, lambda: witness.history.latest.catalog.members
+    )
+    security.serve_enrollment(replace(token, former=former), view)
     return witness
 
 
@@ -280,6 +290,7 @@ class Pages:
 
     def _metrics(self) -> Iterator[str]:
         witness, raw = self._witness, self._witness.raw
+        space = witness.disk_space()
         for name, value in (
             ("etcd_server_has_leader", bool(raw.leader_id)),
             ("etcd_server_is_leader", witness.is_leader),
@@ -287,6 +298,11 @@ class Pages:
             ("etcd_server_proposals_committed_total", raw.commit),
             ("dqlite_witness_covers_servers", witness.covers_all),
             ("dqlite_witness_log_entries", raw.last_index - witness.log_start),
+            ("dqlite_disk_free_bytes", space.free_bytes),
+            ("dqlite_disk_size_bytes", space.capacity_bytes),
+            ("dqlite_disk_available_bytes", max(0, space.available_bytes)),
+            ("dqlite_disk_sql_floor_bytes", space.floors.sql_bytes),
+            ("dqlite_disk_keys_floor_bytes", space.floors.keys_bytes),
         ):
             if value is None:
                 continue  # not known yet

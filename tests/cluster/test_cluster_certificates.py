@@ -1,4 +1,4 @@
-"""Certificates that machines sign for themselves, with the authority that their token makes."""
+"""`write_certificates`: which CA it uses, and when it renews a machine's certificates."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 
 from dqlite_py.cluster import certificates
 from dqlite_py.cluster.certificates import write_certificates
+from dqlite_py.cluster.signing import MACHINE_LIFETIME
 from dqlite_py.errors import InvalidSetting, StartRefused
 
 SECRET = "a-secret-that-nobody-guesses-0123456789"
@@ -27,10 +28,12 @@ def read(folder: str, name: str) -> bytes:
     return Path(folder, name).read_bytes()
 
 
-def test_machines_with_one_token_trust_each_other(folder: str, tmp_path: Path) -> None:
-    other = tmp_path / "other"
+def test_the_installer_of_earlier_releases_gets_one_ca_on_all_machines(tmp_path: Path) -> None:
+    folder, other = str(tmp_path), tmp_path / "other"
     other.mkdir()
-    write_certificates(str(other), SECRET, ["10.0.0.2"])
+    for directory in (tmp_path, other):
+        (directory / "token").write_text(SECRET)
+        write_certificates(str(directory), SECRET, OWN)
     assert read(folder, "ca.crt") == read(str(other), "ca.crt")
     pairs = [f"{other}/{name}.crt" for name in certificates.PAIRS]
     verify = ["openssl", "verify", "-x509_strict", "-CAfile", f"{folder}/ca.crt", *pairs]
@@ -38,10 +41,10 @@ def test_machines_with_one_token_trust_each_other(folder: str, tmp_path: Path) -
     assert done.returncode == 0, done
 
 
-def test_another_token_makes_another_authority(folder: str, tmp_path: Path) -> None:
+def test_a_new_ca_does_not_derive_from_the_token(folder: str, tmp_path: Path) -> None:
     other = tmp_path / "other"
     other.mkdir()
-    write_certificates(str(other), SECRET + "x", OWN)
+    write_certificates(str(other), SECRET, OWN)
     assert read(folder, "ca.key") != read(str(other), "ca.key")
 
 
@@ -62,9 +65,9 @@ def test_a_new_name_needs_new_certificates_for_servers_alone(folder: str) -> Non
 def test_certificates_are_renewed_a_year_before_they_end(
     folder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(certificates, "RENEW_BEFORE", certificates.LASTS - timedelta(minutes=1))
+    monkeypatch.setattr(certificates, "RENEW_BEFORE", MACHINE_LIFETIME - timedelta(minutes=1))
     assert write_certificates(folder, SECRET, OWN) == []
-    monkeypatch.setattr(certificates, "RENEW_BEFORE", certificates.LASTS + timedelta(minutes=1))
+    monkeypatch.setattr(certificates, "RENEW_BEFORE", MACHINE_LIFETIME + timedelta(minutes=1))
     assert write_certificates(folder, SECRET, OWN) == ["server", "peer", "client"]
 
 

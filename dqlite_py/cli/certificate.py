@@ -1,0 +1,252 @@
+"""``dqlite-py certificate``: issues certificates for users, and replaces the cluster's CA."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import click
+from cryptography import x509
+
+from dqlite_py.cli.nearest import GuidedGroup
+from dqlite_py.cli.output import print_rows
+from dqlite_py.cluster import ca_status, enrollment, signing
+from dqlite_py.cluster.ca_names import CA_FILE, CA_KEY_FILES, CLIENT, PEER, PENDING_FILE
+from dqlite_py.cluster.ca_rotation import FINISH, REISSUE, REMEDIES, STEPS, TRUST, Rotation, survey
+from dqlite_py.cluster.ca_status import MemberStatus
+from dqlite_py.cluster.certificates import CertificateDirectory
+from dqlite_py.cluster.enrollment import EnrollmentFailed
+from dqlite_py.cluster.rotation import load_own
+from dqlite_py.cluster.tokens import Token
+from dqlite_py.errors import StartRefused
+from dqlite_py.server.kind import KIND_FILE
+from dqlite_py.status.wording import printable
+from dqlite_py.system.tls.self_signed import key_pem, replace_files
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+MAX_DAYS: Final = 1095
+MAX_USER_BYTES: Final = 64  # of a common name (RFC 5280)
+ROTATE: Final = "dqlite-py certificate rotate-ca"
+NEXT_STEPS: Final = {
+    TRUST: "Restart k3s and other clients on this machine, so that they load {ca_file}. Give "
+    "that file to remote clients, and issue new certificates to users.\n"
+    f"When all machines and clients have it, run `{ROTATE} {REISSUE}` on each machine.",
+    REISSUE: "Copies of this machine's client.crt and client.key are outdated: replace them.\n"
+    f"When all machines and clients use the new CA, run `{ROTATE} {FINISH}` on each machine.",
+    FINISH: "This machine refuses certificates of the old CA. Restart k3s and other clients "
+    "once more, so that they stop trusting it.",
+}
+UNMANAGED: Final = (
+    "{folder} has no CA that install.sh created; name its directory with --cert-dir. With your own "
+    "certificates, follow 'Rotating your own CA' in docs/certificates.md. --auto-tls has no CA: "
+    "delete pki/auto-*.crt in the data directory, and the server replaces them within 10 s"
+)
+
+
+def _machine_options(function: F) -> F:
+    for flag, default, variable, text in (
+        ("--endpoints", "https://localhost:2379", "DQLITE_PY_ENDPOINTS", "Client URLs of servers."),
+        ("--data-dir", "/var/lib/dqlite-py/data", "DQLITE_PY_DATA_DIR", "This member's directory."),
+        ("--cert-dir", "/etc/dqlite-py", None, "Directory with ca.crt and ca.key."),
+    ):
+        option = click.option(flag, default=default, envvar=variable, show_default=True, help=text)
+        function = option(function)
+    return function
+
+
+@click.group("certificate", cls=GuidedGroup)
+def command() -> None:
+    """Issue certificates for users, and replace the cluster's CA. Run as root on a member."""
+
+
+@command.command("rotate-ca")
+@click.argument("step", type=click.Choice(STEPS), default=TRUST)
+@_machine_options
+def rotate_ca(step: str, cert_dir: str, data_dir: str, endpoints: str) -> None:
+    """Replace the CA without downtime, which revokes every certificate of the old one.
+
+    Run each step on every server and witness before the next: trust (the default), reissue,
+    finish. A step refuses until it is safe, and can be repeated. If the token has leaked too,
+    complete `token rotate` and `token forget` first.
+    """
+    directory, urls = CertificateDirectory(cert_dir), _urls(endpoints)
+    if not directory.is_managed or directory.has(PENDING_FILE):
+        raise StartRefused(reason=UNMANAGED.format(folder=printable(cert_dir)))
+    token = _token(data_dir)
+    is_witness = os.path.exists(os.path.join(data_dir, KIND_FILE))
+    rotation = Rotation(directory, token, urls, witness=is_witness)
+    with _explained(cert_dir), directory.locked():
+        run = {TRUST: rotation.trust, REISSUE: rotation.reissue, FINISH: rotation.finish}[step]
+        members = run()
+        new_ca = _name(directory.cas()[-1])
+    # The request also makes each server close the connections of a removed CA at once.
+    for status in members.statuses.values():
+        _report([status.url], token, "certificate.rotate-ca", step=step, ca=new_ca)
+    click.echo(f"Step '{step}' is complete on this machine. The new CA is '{new_ca}'.")
+    for name, error in members.failures.items():
+        _warn(f"{name} is unreachable ({error}); the next step needs every member")
+    if step == TRUST and signing.derived_ca(token).certificate.public_key() in [
+        ca.public_key() for ca in directory.cas()
+    ]:
+        _warn(
+            "the token is still the one that the old CA derives from. If it has leaked, its holder "
+            "can fetch the new CA's key: change the token, and then rotate the CA again"
+        )
+    click.echo(NEXT_STEPS[step].format(ca_file=directory.path(CA_FILE)))
+
+
+@command.command("status")
+@_machine_options
+@click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table")
+def status_command(cert_dir: str, data_dir: str, endpoints: str, output: str) -> int:
+    """Show the CAs of every member, and its next step in a rotation.
+
+    Exit 1 if a member cannot be checked.
+    """
+    if not CertificateDirectory(cert_dir).is_managed:
+        raise StartRefused(reason=UNMANAGED.format(folder=printable(cert_dir)))
+    with _explained(cert_dir):
+        members = survey(_urls(endpoints), _token(data_dir))
+    new_cas = {ca for status in members.statuses.values() for ca in status.cas[1:]}
+    rows = [
+        {
+            "member": name,
+            "trusts": ", ".join(map(_name, status.cas)),
+            "issuer": _name(status.cas[-1 if status.uses_newest_ca else 0]),
+            "next_step": _next_step(status, new_cas),
+        }
+        for name, status in sorted(members.statuses.items())
+    ]
+    print_rows(rows, output)
+    for name, error in members.failures.items():
+        _warn(f"cannot check {name} ({error}); {REMEDIES[error.failure].format(name=name)}")
+    return 1 if members.failures else 0
+
+
+def _next_step(status: MemberStatus, new_cas: set[x509.Certificate]) -> str:
+    if len(status.cas) > 1:
+        return TRUST if len(new_cas) > 1 else FINISH if status.uses_newest_ca else REISSUE
+    return TRUST if new_cas - {*status.cas} else ""
+
+
+@command.command("issue")
+@click.option("--user", required=True, metavar="NAME", help="The user that it authenticates.")
+@click.option("--output-dir", metavar="DIR", help="Where to write the files. [default: NAME]")
+@click.option(
+    "--days",
+    type=click.IntRange(1, MAX_DAYS),
+    default=365,
+    show_default=True,
+    help="How long it is valid.",
+)
+@_machine_options
+def issue(
+    user: str, output_dir: str | None, days: int, cert_dir: str, data_dir: str, endpoints: str
+) -> None:
+    """Write ca.crt, client.crt and client.key for one user.
+
+    The certificate has that user's permissions once authentication is enabled, and no peer port
+    accepts it. Run the command again to renew it.
+    """
+    if not user.isprintable() or not 0 < len(user.encode()) <= MAX_USER_BYTES:
+        raise click.UsageError(f"--user needs 1 to {MAX_USER_BYTES} bytes of printable text")
+    if output_dir is None and ("/" in user or user.startswith(".")):
+        raise click.UsageError("this user's name is not a directory name; give --output-dir")
+    target, directory = CertificateDirectory(output_dir or user), CertificateDirectory(cert_dir)
+    if any(map(target.has, (CA_KEY_FILES[0], f"{PEER}.key"))):
+        raise click.UsageError(f"{printable(target.folder)} holds a server's own certificates")
+    cas = directory.cas()
+    ca = directory.ca(cas[-1] if directory.is_managed else cas[0])
+    key = signing.new_key()
+    certificate = ca.sign(signing.user_profile(user, timedelta(days=days)), key.public_key())
+    files = {
+        f"{CLIENT}.key": key_pem(key),
+        f"{CLIENT}.crt": signing.to_pem(certificate),
+        CA_FILE: signing.to_pem(*cas),
+    }
+    with _explained(target.folder):
+        os.makedirs(target.folder, mode=0o700, exist_ok=True)
+        replace_files({target.path(name): content for name, content in files.items()})
+    expires = f"{certificate.not_valid_after_utc:%Y-%m-%d}"
+    click.echo(f"Wrote ca.crt, client.crt and client.key to {printable(target.folder)}.")
+    click.echo(f"The certificate of {user} expires on {expires}.")
+    if directory.is_managed and len(cas) > 1:
+        _warn(f"the new CA signed it, so it works where `{ROTATE} {TRUST}` has run")
+    serial = f"{certificate.serial_number:x}"
+    _announce(_urls(endpoints), data_dir, target_user=user, serial=serial, expires=expires)
+
+
+def _announce(urls: Sequence[str], data_dir: str, **fields: str) -> None:
+    """Log an issued certificate on a server, and warn if it would have full access."""
+    danger = "this certificate can read and write everything, including Kubernetes' data"
+    try:
+        token = _token(data_dir)
+        status = ca_status.first_result(urls, partial(ca_status.query, token=token))
+    except (StartRefused, EnrollmentFailed) as error:
+        cause = error.reason if isinstance(error, StartRefused) else error
+        _warn(f"no audit log has this certificate, and authentication was not checked ({cause})")
+        _warn(f"unless authentication is enabled, {danger}")
+        return
+    _report([status.url], token, "certificate.issue", **fields)
+    if not status.authenticates_certificates:
+        _warn(
+            f"authentication is disabled, or --client-cert-auth is not set, so {danger}. "
+            "See 'Certificates for users' in docs/certificates.md"
+        )
+
+
+def _report(urls: Sequence[str], token: Token, event: str, **fields: str) -> None:
+    try:
+        ca_status.first_result(
+            urls, lambda url: enrollment.call(url, token, enrollment.AUDIT, event=event, **fields)
+        )
+    except EnrollmentFailed as error:
+        _warn(f"the event is missing from a server's audit log ({error})")
+
+
+def _urls(endpoints: str) -> list[str]:
+    parts = [part.strip().rstrip("/") for part in endpoints.split(",") if part.strip()]
+    return [part if "://" in part else f"https://{part}" for part in parts]
+
+
+def _token(data_dir: str) -> Token:
+    try:
+        token = load_own(data_dir)
+    except OSError as error:
+        reason = f"cannot read the token in {printable(data_dir)}: {error.strerror}; run as root"
+        raise StartRefused(reason=reason) from None
+    if token is None:
+        raise StartRefused(
+            reason=f"{printable(data_dir)} is not a member's data directory; give --data-dir"
+        )
+    return token
+
+
+@contextmanager
+def _explained(folder: str) -> Iterator[None]:
+    try:
+        yield
+    except EnrollmentFailed as error:
+        if error.failure is enrollment.Failure.UNREACHABLE:
+            remedy = "name a running server with --endpoints"
+        else:
+            remedy = REMEDIES[error.failure].format(name="that machine")
+        raise StartRefused(reason=f"{error}; {remedy}") from None
+    except OSError as error:
+        raise StartRefused(
+            reason=f"cannot write to {printable(folder)}: {error.strerror}; correct that and "
+            "repeat the command"
+        ) from None
+
+
+def _name(ca: x509.Certificate) -> str:
+    return str(ca.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value)
+
+
+def _warn(text: str) -> None:
+    click.echo(f"dqlite-py: warning: {printable(text)}", err=True)

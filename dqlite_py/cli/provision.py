@@ -1,0 +1,147 @@
+"""The program by which `install.sh` writes a machine's certificates.
+
+If the machine needs the CA of a server that is not running yet, it gets placeholders and a pending
+file. The service then runs this program with ``--resume`` before each start, as root.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import pwd
+import sys
+import time
+from collections.abc import Sequence
+from itertools import count
+from typing import Final
+
+from dqlite_py.cluster.ca_names import CA_FILE, PENDING_FILE
+from dqlite_py.cluster.certificates import CertificateDirectory
+from dqlite_py.cluster.enrollment import EnrollmentFailed, Failure
+from dqlite_py.cluster.provisioning import Machine, Provisioner, Role, share_ca_keys
+from dqlite_py.cluster.rotation import load_own
+from dqlite_py.cluster.tokens import TOKEN_FILE_NAME, Token
+from dqlite_py.config.loading import read_token
+from dqlite_py.errors import DqliteError, InvalidSetting, StartRefused
+from dqlite_py.journal.datadir import IDENTITY_FILE
+from dqlite_py.system.tls.self_signed import replace_files
+
+RETRY_S: Final = 1.0
+JOIN_ATTEMPTS: Final = 15  # as long as a server tries to join
+REMEDIES: Final = {
+    Failure.UNREACHABLE: "start that server, or name others as well with --server URL,URL",
+    Failure.WRONG_TOKEN: "`dqlite-py token --data-dir DIR` on a server prints the current token",
+    Failure.UNSUPPORTED: "check the token, and upgrade that server or copy its ca.crt and ca.key",
+    Failure.REFUSED: "correct that on the server, and run this again",
+}
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="install.sh", description=__doc__)
+    parser.add_argument("folder", help="the directory with the token and the certificates")
+    parser.add_argument("hosts", nargs="*", help="the machine's addresses and names")
+    parser.add_argument("--resume", action="store_true", help="replace placeholders, if any")
+    parser.add_argument("--can-resume", action="store_true", help="the service will use --resume")
+    parser.add_argument("--owner", help="the user that runs the server")
+    parser.add_argument("--witness", action="store_true")
+    for name in ("data-dir", "name", "server", "initial-cluster", "initial-cluster-state"):
+        parser.add_argument(f"--{name}", default="", help="as for the server")
+    parser.add_argument("--peer-url", default="", help="where members would dial this machine")
+    return parser
+
+
+def _urls(text: str) -> list[str]:
+    return [url.strip().rstrip("/") for url in text.split(",") if url.strip()]
+
+
+def _machine(options: argparse.Namespace) -> Machine:
+    listed = [entry.partition("=")[::2] for entry in _urls(options.initial_cluster)]
+    others = [url for name, url in listed if name != options.name]
+    if options.server or options.initial_cluster_state == "existing":
+        role = Role.JOINER
+    elif others and not options.can_resume:
+        role = Role.DERIVER
+    else:
+        is_first = not others or options.name == min(name for name, _ in listed)
+        role = Role.FOUNDER if is_first else Role.JOINER
+    return Machine(
+        tuple(options.hosts),
+        role,
+        tuple(_urls(options.server) or others),
+        next(iter(_urls(options.peer_url)), ""),
+        options.witness,
+        os.path.exists(os.path.join(options.data_dir, IDENTITY_FILE)),
+    )
+
+
+def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
+    options = _parser().parse_args(arguments)
+    machine = _machine(options)
+    owner_uid = pwd.getpwnam(options.owner).pw_uid if options.owner else os.geteuid()
+    directory = CertificateDirectory(options.folder, owner_uid)
+    token = load_own(options.data_dir) if machine.has_data else None
+    token = token or Token.parse(read_token(directory.path(TOKEN_FILE_NAME)))
+    provisioner = Provisioner(directory, token, machine)
+    with directory.locked():
+        try:
+            provisioner.run()
+        except EnrollmentFailed as error:
+            is_new = directory.has(PENDING_FILE) or not directory.has(CA_FILE)
+            can_wait = error.failure is Failure.UNREACHABLE and is_new and not machine.has_data
+            if not (may_defer and can_wait):
+                raise
+            replace_files({directory.path(PENDING_FILE): json.dumps(arguments).encode()})
+            provisioner.derive()
+            print(f"The certificates will be fetched before the server's first start ({error})")
+            return
+        if not machine.is_witness:
+            share_ca_keys(directory, owner_uid)
+        directory.remove(PENDING_FILE)
+
+
+def _resume(folder: str) -> None:
+    """Wait for a server; without limit if all servers of --initial-cluster are needed anyway."""
+    try:
+        with open(os.path.join(folder, PENDING_FILE)) as file:
+            arguments = json.load(file)
+    except FileNotFoundError:
+        return
+    is_limited, reported = bool(_parser().parse_args(arguments).server), ""
+    for attempt in count(1):
+        try:
+            _provision(arguments, may_defer=False)
+        except EnrollmentFailed as error:
+            if error.failure is not Failure.UNREACHABLE or (
+                is_limited and attempt >= JOIN_ATTEMPTS
+            ):
+                raise
+            if str(error) != reported:
+                reported = str(error)
+                print(f"Waiting for the cluster's CA: {error}", flush=True)
+            time.sleep(RETRY_S)
+        else:
+            return
+
+
+def main(arguments: Sequence[str]) -> str | None:
+    """Write the certificates; return an error message if that fails."""
+    options = _parser().parse_args(arguments)
+    try:
+        if options.resume:
+            _resume(options.folder)
+        else:
+            _provision(arguments, may_defer=True)
+    except EnrollmentFailed as error:
+        return f"install.sh: cannot get certificates from {error}; {REMEDIES[error.failure]}"
+    except InvalidSetting as error:
+        return f"install.sh: --{error.setting}: {error.reason}"
+    except StartRefused as error:
+        return f"install.sh: {error.reason}"
+    except (DqliteError, OSError) as error:
+        return f"install.sh: cannot write the certificates in {options.folder}: {error}"
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,151 @@
+"""The enrollment protocol: how a machine that has only the token talks to a member.
+
+A TLS port refuses a client without a certificate, so a request takes the place of the TLS
+handshake. It is one JSON object and gets one JSON object as its response:
+
+    PREFIX, length (4 bytes), HMAC-SHA-256 (32 bytes), JSON
+
+Both HMACs use the token's key. A request has a random nonce, and the HMAC of the response covers
+the HMAC of the request, so a response cannot be replayed. Messages are authenticated but not
+encrypted; the only secret, the CA's key, is sealed by `key_transfer`.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import secrets
+import socket
+from collections.abc import Mapping
+from enum import Enum
+from typing import Any, Final
+
+from dqlite_py.cluster.tokens import Token
+from dqlite_py.config import Endpoint
+from dqlite_py.records import dataclass
+from dqlite_py.system.listening import why_not
+
+PREFIX: Final = b"dqlite-py enrollment 1\n"
+MAX_BODY_BYTES: Final = 64 << 10
+TIMEOUT_S: Final = 5.0
+_LENGTH_BYTES: Final = 4
+_MAC_BYTES: Final = 32
+_HEADER_BYTES: Final = len(PREFIX) + _LENGTH_BYTES + _MAC_BYTES
+_REQUEST_LABEL: Final = b"dqlite-py enrollment 1: request"
+_RESPONSE_LABEL: Final = b"dqlite-py enrollment 1: response"
+
+STATUS, CA_KEYS, SIGN_WITNESS, AUDIT = "status", "ca-keys", "sign-witness", "audit"
+
+
+class Failure(Enum):
+    """Why a request had no result."""
+
+    UNREACHABLE = "unreachable"
+    UNSUPPORTED = "unsupported"  # an earlier release, no TLS, or the operator's own certificates
+    WRONG_TOKEN = "wrong token"  # noqa: S105 - no secret
+    REFUSED = "refused"
+
+
+class EnrollmentFailed(Exception):
+    """A request had no result; the text names the URL and the cause."""
+
+    def __init__(self, url: str, failure: Failure, detail: str) -> None:
+        super().__init__(f"{url}: {detail}")
+        self.url = url
+        self.failure = failure
+
+
+@dataclass(frozen=True, slots=True)
+class Frame:
+    """One message whose HMAC has not been verified."""
+
+    mac: bytes
+    body: bytes
+
+    def encode(self) -> bytes:
+        """Return the bytes to send."""
+        return PREFIX + len(self.body).to_bytes(_LENGTH_BYTES, "big") + self.mac + self.body
+
+    @classmethod
+    def decode(cls, received: bytes) -> Frame | None:
+        """Return the message, or None if it is incomplete. Raises ValueError if it is none."""
+        if not PREFIX.startswith(received[: len(PREFIX)]):
+            raise ValueError("not an enrollment message")
+        if len(received) < _HEADER_BYTES:
+            return None
+        length = int.from_bytes(received[len(PREFIX) : len(PREFIX) + _LENGTH_BYTES], "big")
+        if length > MAX_BODY_BYTES:
+            raise ValueError("the enrollment message is too long")
+        body = received[_HEADER_BYTES : _HEADER_BYTES + length]
+        mac = received[_HEADER_BYTES - _MAC_BYTES : _HEADER_BYTES]
+        return cls(mac, body) if len(body) == length else None
+
+
+REJECTION: Final = Frame(bytes(_MAC_BYTES), b"")
+"""The response to a request that does not prove the token."""
+
+
+def request_frame(token: Token, fields: Mapping[str, Any]) -> Frame:
+    """Return a request with a new nonce."""
+    body = json.dumps({**fields, "nonce": secrets.token_hex(32)}).encode()
+    return Frame(_mac(token, _REQUEST_LABEL, body), body)
+
+
+def is_authentic(token: Token, request: Frame) -> bool:
+    """Tell whether the sender of a request knows the token."""
+    return hmac.compare_digest(request.mac, _mac(token, _REQUEST_LABEL, request.body))
+
+
+def response_frame(token: Token, request: Frame, fields: Mapping[str, Any]) -> Frame:
+    """Return the response to ``request``."""
+    body = json.dumps(fields).encode()
+    return Frame(_mac(token, _RESPONSE_LABEL + request.mac, body), body)
+
+
+def _mac(token: Token, label: bytes, body: bytes) -> bytes:
+    return hmac.digest(token.key, label + body, "sha256")
+
+
+def call(url: str, token: Token, kind: str, **fields: Any) -> dict[str, Any]:
+    """Send a request to a client or peer URL and return the verified response. Blocks.
+
+    Raises EnrollmentFailed.
+    """
+    request = request_frame(token, {"kind": kind, **fields})
+    response = _exchange(url, request)
+    expected = _mac(token, _RESPONSE_LABEL + request.mac, response.body)
+    if not hmac.compare_digest(response.mac, expected):
+        raise EnrollmentFailed(url, Failure.WRONG_TOKEN, "the server does not accept this token")
+    result: dict[str, Any] = json.loads(response.body)
+    if "error" in result:
+        raise EnrollmentFailed(url, Failure.REFUSED, result["error"])
+    return result
+
+
+def _exchange(url: str, request: Frame) -> Frame:
+    endpoint = Endpoint.parse("server", url)
+    unsupported = EnrollmentFailed(
+        url,
+        Failure.UNSUPPORTED,
+        "the server runs an earlier release, or does not use the certificates of install.sh",
+    )
+    if not endpoint.secure or endpoint.is_unix:
+        raise unsupported
+    try:
+        connection = socket.create_connection((endpoint.host, endpoint.port), TIMEOUT_S)
+    except OSError as error:
+        raise EnrollmentFailed(url, Failure.UNREACHABLE, why_not(error) or "no response") from None
+    received = b""
+    try:
+        with connection:
+            connection.sendall(request.encode())
+            while (response := Frame.decode(received)) is None:
+                chunk = connection.recv(MAX_BODY_BYTES)
+                if not chunk:
+                    raise unsupported
+                received += chunk
+    except (ValueError, ConnectionError):
+        raise unsupported from None
+    except OSError as error:
+        raise EnrollmentFailed(url, Failure.UNREACHABLE, why_not(error) or "no response") from None
+    return response

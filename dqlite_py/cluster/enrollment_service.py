@@ -1,0 +1,153 @@
+"""A member's side of the enrollment protocol; it runs on the event loop."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from dqlite_py.cluster import enrollment
+from dqlite_py.cluster.ca_names import CA_FILE, PEER, PENDING_FILE, SERVER, is_managed
+from dqlite_py.cluster.enrollment import REJECTION, Frame
+from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, Token
+from dqlite_py.errors import StartRefused
+from dqlite_py.records import dataclass
+from dqlite_py.replica.contract import Member
+from dqlite_py.system.audit import WINDOW_S, AuditLog, Outcome
+from dqlite_py.system.tls import der, pem
+
+# Commands that run beside the server report these events, with these fields, for its audit log.
+REPORTED_EVENTS: Final = {
+    "certificate.issue": ("target_user", "serial", "expires"),
+    "certificate.rotate-ca": ("step", "ca"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class MemberView:
+    """What a running member knows of its cluster."""
+
+    cluster_id: int
+    member_id: int
+    members: Callable[[], Sequence[Member]]
+    authenticates_certificates: Callable[[], bool] | None = None  # None on a witness
+
+
+class EnrollmentService:
+    """Serves requests that prove the member's newest token. A former token proves nothing here.
+
+    The server sets ``token`` and ``view`` as soon as it has them. ``refreshers`` run before each
+    response, so that the response describes the certificates that are in use.
+    """
+
+    prefix = enrollment.PREFIX
+
+    def __init__(self, folder: str) -> None:
+        self._folder = folder
+        self._audit = AuditLog()
+        self._window_started_s = time.monotonic()
+        self.token: Token | None = None
+        self.view: MemberView | None = None
+        self.refreshers: list[Callable[[], None]] = []
+
+    @classmethod
+    def for_ca_files(cls, *paths: str) -> EnrollmentService | None:
+        """Return the service if one of the trusted CA files is managed by `install.sh`."""
+        for path in paths:
+            if os.path.basename(path) == CA_FILE and is_managed(path):
+                return cls(os.path.dirname(os.path.abspath(path)))
+        return None
+
+    def end_audit_window(self) -> None:
+        """Renew the audit log's rate limit if its window has passed; call this periodically."""
+        if time.monotonic() - self._window_started_s >= WINDOW_S:
+            self._window_started_s = time.monotonic()
+            self._audit.end_window()
+
+    def respond(self, received: bytes) -> bytes | None:
+        """Return the response to a request, or None while the request is incomplete."""
+        try:
+            request = Frame.decode(received)
+        except ValueError:
+            request = REJECTION
+        if request is None:
+            return None
+        token = self.token
+        if token is None or not enrollment.is_authentic(token, request):
+            self._audit.record("certificate.enroll", Outcome.DENIED)
+            return REJECTION.encode()
+        for refresh in self.refreshers:
+            refresh()
+        try:
+            fields = self._serve(token, json.loads(request.body))
+        except StartRefused as error:
+            fields = {"error": error.reason}
+        except (KeyError, TypeError, ValueError, AttributeError) as error:
+            fields = {"error": f"the server cannot serve the request: {error!r}"}
+        return enrollment.response_frame(token, request, fields).encode()
+
+    def _serve(self, token: Token, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        if os.path.exists(f"{self._folder}/{PENDING_FILE}"):
+            raise StartRefused(reason="the server does not have the cluster's CA yet")
+        if request["kind"] == enrollment.STATUS:
+            return self._status(token)
+        if request["kind"] == enrollment.AUDIT:
+            fields: dict[str, Any] = {
+                name: str(request[name]) for name in REPORTED_EVENTS[request["event"]]
+            }
+            self._audit.record(request["event"], is_change=True, **fields)
+            return {}
+        if len(token.text) < CA_TOKEN_MIN_LENGTH:
+            raise StartRefused(
+                reason=f"the cluster's token has fewer than {CA_TOKEN_MIN_LENGTH} characters, too "
+                "few to protect the CA's key; replace it with `dqlite-py token rotate`"
+            )
+        if not is_managed(f"{self._folder}/{CA_FILE}"):
+            raise StartRefused(reason=f"{self._folder}/{CA_FILE} is not a CA of install.sh")
+        return self._use_ca_key(token, request)
+
+    def _use_ca_key(self, token: Token, request: Mapping[str, Any]) -> Mapping[str, str]:
+        from dqlite_py.cluster import key_transfer  # `cryptography` takes 9 MB of memory
+
+        if request["kind"] == enrollment.CA_KEYS:
+            response = key_transfer.seal_ca_keys(self._folder, token, request)
+            self._audit.record("certificate.send-ca-key", is_change=True)
+        elif request["kind"] == enrollment.SIGN_WITNESS:
+            response = key_transfer.sign_witness(self._folder, request)
+            hosts, serial = ",".join(request["hosts"]), response["serial"]
+            self._audit.record("certificate.sign", is_change=True, hosts=hosts, serial=serial)
+        else:
+            raise StartRefused(reason=f"the request {request['kind']!r} is unknown; upgrade")
+        return response
+
+    def _status(self, token: Token) -> dict[str, Any]:
+        view = self.view
+        status: dict[str, Any] = {
+            "accepts_former_token": token.former is not None,
+            "cluster_id": 0 if view is None else view.cluster_id,
+            "member_id": 0 if view is None else view.member_id,
+            "members": [_describe(member) for member in (view.members() if view else ())],
+            "is_witness": view is not None and view.authenticates_certificates is None,
+            "authenticates_certificates": bool(
+                view and view.authenticates_certificates and view.authenticates_certificates()
+            ),
+        }
+        try:
+            cas = pem.certificates(f"{self._folder}/{CA_FILE}")
+            own = [pem.certificates(f"{self._folder}/{name}.crt")[0] for name in (SERVER, PEER)]
+        except ValueError:  # the installer needs the member list to replace deleted files
+            return {**status, "cas": "", "uses_newest_ca": False}
+        newest = der.read_certificate(cas[-1].der).subject
+        uses_newest = all(der.read_certificate(block.der).issuer == newest for block in own)
+        return {**status, "cas": pem.joined(cas).decode(), "uses_newest_ca": uses_newest}
+
+
+def _describe(member: Member) -> dict[str, Any]:
+    return {
+        "id": member.id,
+        "name": member.name,
+        "peer_urls": member.peer_urls,
+        "client_urls": member.client_urls,
+    }

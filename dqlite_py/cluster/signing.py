@@ -1,0 +1,160 @@
+"""Creates CAs and signs certificates. No file or network access."""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+from collections.abc import Sequence
+from dataclasses import field
+from datetime import UTC, datetime, timedelta
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, RANDOM_CA_PREFIX, USER_UNIT, WITNESS_UNIT
+from dqlite_py.cluster.tokens import Token
+from dqlite_py.records import dataclass
+from dqlite_py.system.tls.self_signed import subject_names
+
+KEY_LABEL = b"dqlite-py authority key 1"
+ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # of P-256's group
+# Certificates begin at a fixed date, so that a machine whose clock is behind accepts them.
+BEGIN = datetime(2025, 1, 1, tzinfo=UTC)
+DERIVED_CA_END = datetime(2065, 1, 1, tzinfo=UTC)
+CA_LIFETIME = timedelta(days=30 * 365)
+MACHINE_LIFETIME = timedelta(days=3650)
+CLOCK_SKEW = timedelta(hours=1)
+
+PublicKey = ec.EllipticCurvePublicKey
+PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
+
+
+@dataclass(frozen=True, slots=True)
+class Profile:
+    """The subject and purpose of a certificate."""
+
+    common_name: str
+    hosts: tuple[str, ...] = ()
+    serves: bool = False  # valid for a listening side as well
+    unit: str = ""
+    lifetime: timedelta | None = None  # None: MACHINE_LIFETIME, and valid since BEGIN
+
+
+def witness_profile(hosts: Sequence[str]) -> Profile:
+    """Return the profile of a witness, which peer ports accept and client ports refuse."""
+    return Profile("witness", tuple(hosts), serves=True, unit=WITNESS_UNIT)
+
+
+def user_profile(user: str, lifetime: timedelta) -> Profile:
+    """Return the profile of a user, which client ports accept and peer ports refuse."""
+    return Profile(user, unit=USER_UNIT, lifetime=lifetime)
+
+
+@dataclass(frozen=True, slots=True)
+class Ca:
+    """A CA's certificate and its private key."""
+
+    certificate: x509.Certificate
+    key: PrivateKey = field(repr=False)
+
+    def sign(self, profile: Profile, key: ec.EllipticCurvePublicKey) -> x509.Certificate:
+        """Return a certificate for ``key``; raise StartRefused for an invalid host name."""
+        now = max(datetime.now(UTC), BEGIN)  # the clock may not be set yet
+        begin = BEGIN if profile.lifetime is None else now - CLOCK_SKEW
+        end = now + (profile.lifetime or MACHINE_LIFETIME)
+        uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
+        if profile.serves:
+            uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+        builder = (
+            _builder(_name(profile.common_name, profile.unit), self.certificate.subject, key)
+            .not_valid_before(begin)
+            .not_valid_after(min(end, self.certificate.not_valid_after_utc))
+            .serial_number(x509.random_serial_number())
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+            .add_extension(_key_usage(signs=False), critical=True)
+            .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+            .add_extension(issuer, critical=False)
+        )
+        if profile.hosts:
+            names = x509.SubjectAlternativeName(subject_names(profile.hosts))
+            builder = builder.add_extension(names, critical=False)
+        return builder.sign(self.key, hashes.SHA256())
+
+
+def new_key() -> ec.EllipticCurvePrivateKey:
+    """Return a random P-256 key."""
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+def random_ca() -> Ca:
+    """Return a new CA. Its name is unique, so that no client confuses two CAs of one bundle."""
+    end = max(datetime.now(UTC), BEGIN) + CA_LIFETIME
+    return _self_signed(RANDOM_CA_PREFIX + secrets.token_hex(6), new_key(), end)
+
+
+def derived_ca(token: Token) -> Ca:
+    """Return the CA that earlier installers derive from a token on every machine."""
+    # Twice as many bits as needed leave no number more likely than another.
+    number = int.from_bytes(hmac.digest(token.key, KEY_LABEL, "sha512"), "big")
+    key = ec.derive_private_key(number % (ORDER - 1) + 1, ec.SECP256R1())
+    return _self_signed(DERIVED_CA_NAME, key, DERIVED_CA_END)
+
+
+def is_signed_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
+    """Tell whether ``ca`` issued ``certificate``."""
+    try:
+        certificate.verify_directly_issued_by(ca)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
+
+
+def to_pem(*certificates: x509.Certificate) -> bytes:
+    """Return certificates as one PEM file."""
+    return b"".join(each.public_bytes(serialization.Encoding.PEM) for each in certificates)
+
+
+def _self_signed(common_name: str, key: ec.EllipticCurvePrivateKey, end: datetime) -> Ca:
+    name = _name(common_name)
+    builder = (
+        _builder(name, name, key.public_key())
+        .not_valid_before(BEGIN)
+        .not_valid_after(end)
+        .serial_number(1)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_key_usage(signs=True), critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    )
+    try:
+        return Ca(builder.sign(key, hashes.SHA256(), ecdsa_deterministic=True), key)
+    except UnsupportedAlgorithm:  # OpenSSL before 3.2: as good, only not the same bytes everywhere
+        return Ca(builder.sign(key, hashes.SHA256()), key)
+
+
+def _name(common_name: str, unit: str = "") -> x509.Name:
+    units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit)] if unit else []
+    return x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+
+
+def _builder(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey
+) -> x509.CertificateBuilder:
+    return x509.CertificateBuilder().subject_name(subject).issuer_name(issuer).public_key(key)
+
+
+def _key_usage(*, signs: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not signs,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=signs,
+        crl_sign=signs,
+        encipher_only=False,
+        decipher_only=False,
+    )

@@ -1,0 +1,149 @@
+"""The CA of clusters that install.sh makes, under real systemd."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from jepsen.nodes.released import SECOND
+from tests.docs.pages import DOCS, blocks
+from tests.install.roots import Root, booted, why_no_roots
+from tests.kit.processes import REPOSITORY, eventually
+from tests.kit.products import etcd_binary
+from tests.kit.released import released_source
+
+pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(900)]
+
+TOKEN = "the-first-token-of-the-cluster-0123456789"
+JOIN = f"--server https://10.0.0.1:2379 --token {TOKEN}"
+NO_WAIT = "INSTALL_DQLITE_PY_SKIP_START=true INSTALL_DQLITE_PY_PROGRAM=/opt/dqlite-py sh install.sh"
+PUT = "curl -sf --cacert /etc/dqlite-py/ca.crt --cert {0}.crt --key {0}.key {1}/v3/kv/put -d '{2}'"
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[list[Root]]:
+    if reason := why_no_roots():
+        pytest.skip(reason)
+    with booted(3, tmp_path) as found:
+        for machine in found:
+            machine.link_program()
+            shutil.copy(etcd_binary("etcdctl"), machine.path / "local")
+        yield found
+
+
+def read(machine: Root, name: str) -> bytes:
+    return (machine.path / "etc/dqlite-py" / name).read_bytes()
+
+
+def can_write(machine: Root, pair: str) -> bool:
+    words = PUT.format(pair, "https://10.0.0.1:2379", '{"key": "aw=="}')
+    return machine.run(words).returncode == 0
+
+
+def assert_one_cluster_with_a_random_ca(machines: Sequence[Root]) -> None:
+    for machine in machines:
+        machine.wait_until_ready()
+    (ca,) = {read(machine, "ca.crt") for machine in machines}
+    assert ca.count(b"BEGIN") == 1
+    rows = json.loads(machines[0].done("dqlite-py certificate status -o json"))
+    assert [row["member"] for row in rows] == [machine.name for machine in machines]
+    assert all(row["issuer"].startswith("dqlite-py CA ") for row in rows)
+    assert can_write(machines[1], "/etc/dqlite-py/client")
+
+
+def type_section(title: str, machines: Sequence[Root]) -> None:
+    """Run the commands of one section of the manual, each block on its machines in turn."""
+    page = DOCS / "certificates.md"
+    section = page.read_text().partition(f"# {title}\n")[2].partition("\n#")[0]
+    found = [
+        block for block in blocks(page) if "installed" in block.words and block.text in section
+    ]
+    assert found
+    for block in found:
+        for number in block.machines:
+            machines[number - 1].done("cd /tmp\n" + block.text)
+
+
+def test_a_released_installation_is_upgraded_and_its_token_revoked(machines: list[Root]) -> None:
+    first, second, witness = machines
+    source = released_source(SECOND)
+    script = subprocess.check_output(["git", "show", f"{SECOND}:install.sh"], cwd=REPOSITORY)
+    roles = (f"--cluster-init --token {TOKEN}", JOIN, f"--witness {JOIN}")
+    for machine, role in zip(machines, roles, strict=True):
+        shutil.copytree(source, machine.path / "opt/released")
+        (machine.path / "opt/released").chmod(0o755)
+        (machine.path / "opt/released/install.sh").write_bytes(script)
+        (paths,) = machine.program.glob("lib/*/site-packages/tests.pth")
+        paths.write_text(paths.read_text().replace("/srv/dqlite_py", "/opt/released"))
+        machine.done(f"INSTALL_DQLITE_PY_PROGRAM=/opt/dqlite-py sh /opt/released/install.sh {role}")
+    first.done("cp -a /etc/dqlite-py /tmp/old")
+    for machine in machines:
+        if machine is second:
+            assert "upgrade every member" in first.run("dqlite-py certificate rotate-ca").stderr
+        (paths,) = machine.program.glob("lib/*/site-packages/tests.pth")
+        paths.write_text(paths.read_text().replace("/opt/released", "/srv/dqlite_py"))
+        machine.installed("")
+    assert can_write(first, "/tmp/old/client")
+
+    new_token = first.done("dqlite-py token --generate")
+    for machine in machines:
+        (machine.path / "etc/dqlite-py/token").write_text(new_token)
+    type_section("After a token has leaked", machines)
+    type_section("Rotating the CA", machines)
+
+    assert_one_cluster_with_a_random_ca(machines)
+    assert not can_write(first, "/tmp/old/client")
+    assert not can_write(witness, "/etc/dqlite-py/peer")
+    assert not [*witness.path.glob("etc/dqlite-py/c*.key")]
+    before = [read(machine, "peer.crt") for machine in machines]
+    for machine in machines:
+        machine.installed("")
+    assert [read(machine, "peer.crt") for machine in machines] == before
+    witness.installed("--witness --server https://10.0.0.2:2379 --tls-san witness.example.org")
+    assert read(witness, "peer.crt") != before[2]
+
+
+def test_users_reset_and_rejoin_work_with_a_random_ca(machines: list[Root]) -> None:
+    first, second, witness = machines
+    for machine, role in zip(
+        machines, (f"--cluster-init --token {TOKEN}", JOIN, f"--witness {JOIN}"), strict=True
+    ):
+        machine.installed(role)
+    assert_one_cluster_with_a_random_ca(machines)
+    assert not [*witness.path.glob("etc/dqlite-py/c*.key")]
+    assert not can_write(witness, "/etc/dqlite-py/server")
+    type_section("Certificates for users", machines)
+    type_section("Rotating the CA", machines)
+    for machine in (second, witness):
+        machine.done("systemctl stop dqlite-py")
+    first.done("dqlite-py service reset")
+    for machine in (second, witness):
+        machine.done("dqlite-py service rejoin --server https://10.0.0.1:2379")
+    eventually(lambda: first.run("dqlite-py status --cluster").returncode == 0, "health", 60)
+    first.done("dqlite-py sql shop -c 'SELECT 1'")
+
+
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_servers_can_be_installed_and_started_in_any_order(
+    machines: list[Root], is_listed: bool
+) -> None:
+    listed = ",".join(f"n{number}=https://10.0.0.{number}:2380" for number in (1, 2, 3))
+    roles = [f"--cluster-init --token {TOKEN}", JOIN, JOIN]
+    if is_listed:
+        roles = [f"--initial-cluster {listed} --token {TOKEN}"] * 3
+    for number in (3, 1, 2):
+        machines[number - 1].done(f"{NO_WAIT} {roles[number - 1]} --address 10.0.0.{number}")
+    for machine in reversed(machines):
+        machine.done("systemctl start --no-block dqlite-py")
+    assert_one_cluster_with_a_random_ca(machines)
+
+    first, ca = machines[0], read(machines[1], "ca.crt")
+    first.lose_disk()
+    first.link_program()
+    first.done(f"{NO_WAIT} {roles[0]} --address 10.0.0.1")
+    assert read(first, "ca.crt") == ca
