@@ -7,12 +7,10 @@ much as storing a small row.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 from dqlite_py import lexer
-
-T = TypeVar("T")
 
 MERGED_CHARACTERS: Final = 64 << 10
 
@@ -44,42 +42,41 @@ _INSERT: Final = re.compile(
 )
 
 
-def merged(items: Iterable[T], sql_of: Callable[[T], str]) -> Iterator[tuple[str, list[T]]]:
-    """Yield statements with the effect of ``items``, each with the items that it stands for.
+def merged(statements: Iterable[str]) -> Iterator[str]:
+    """Yield fewer statements with the effect of ``statements``, provided that all succeed.
 
-    If a merged statement fails, the caller can run its items one by one to find the faulty one.
-    The last INSERT before another statement stays alone, so that ``changes()`` is as expected.
+    The last INSERT of a series stays alone, so that ``changes()`` returns its count afterwards.
     Immediate foreign keys are checked at the end of a merged statement, so a row may refer to a
     later row of the same table.
     """
-    held: list[tuple[T, re.Match[str]]] = []
+    series: list[re.Match[str]] = []
     characters = 0
-    for item in items:
-        sql = sql_of(item)
+    for sql in statements:
         insert = _INSERT.fullmatch(sql) if len(sql) < MERGED_CHARACTERS else None
-        if held and (insert is None or _frame(insert) != _frame(held[0][1])):
-            yield from _joined(held[:-1])
-            yield from _joined(held[-1:])
-            held, characters = [], 0
+        if series and (insert is None or _frame(insert) != _frame(series[0])):
+            yield from _ended(series)
+            series, characters = [], 0
         if insert is None:
-            yield sql, [item]
+            yield sql
             continue
         if characters > MERGED_CHARACTERS:
-            yield from _joined(held)
-            held, characters = [], 0
-        held.append((item, insert))
+            yield _joined(series)
+            series, characters = [], 0
+        series.append(insert)
         characters += len(sql)
-    yield from _joined(held)
+    yield from _ended(series)
 
 
 def _frame(insert: re.Match[str]) -> tuple[str, ...]:
     return insert.group("head", "upsert")
 
 
-def _joined(held: list[tuple[T, re.Match[str]]]) -> Iterator[tuple[str, list[T]]]:
-    if len(held) == 1:
-        yield held[0][1].string, [held[0][0]]
-    elif held:
-        head, upsert = _frame(held[0][1])
-        rows = ",".join(insert["rows"] for _, insert in held)
-        yield f"{head} {rows} {upsert};", [item for item, _ in held]
+def _ended(series: list[re.Match[str]]) -> Iterator[str]:
+    return map(_joined, filter(None, (series[:-1], series[-1:])))
+
+
+def _joined(series: list[re.Match[str]]) -> str:
+    if len(series) == 1:
+        return series[0].string
+    head, upsert = _frame(series[0])
+    return f"{head} {','.join(insert['rows'] for insert in series)} {upsert};"

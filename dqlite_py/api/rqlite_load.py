@@ -232,10 +232,7 @@ def _require_accepted(response: pb.RestoreResponse) -> None:
 def _steps(upload: Upload, *, itemized: bool) -> Iterator[Step]:
     """Yield the steps of a dump. Its transactions become savepoints of the load's transaction."""
     nesting, is_empty = Nesting(), True
-    statements = upload.statements()
-    if not itemized:
-        statements = (sql for sql, _ in inserts.merged(statements, str))
-    for sql in statements:
+    for sql in upload.statements() if itemized else inserts.merged(upload.statements()):
         is_empty = False
         control, was_open = control_of(sql), nesting.is_open
         if control is None:

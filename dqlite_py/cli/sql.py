@@ -25,6 +25,7 @@ from dqlite_py.cli.endpoints import (
     parse_endpoints,
 )
 from dqlite_py.cli.nearest import SQLITE3S_DOTS, GuidedCommand, nearest
+from dqlite_py.cli.sql_batches import Batch, batched, place_of_error
 from dqlite_py.cli.sql_import import (
     SQLITE,
     encoding_of,
@@ -34,16 +35,7 @@ from dqlite_py.cli.sql_import import (
 )
 from dqlite_py.cli.sql_input import lines_of
 from dqlite_py.cli.sql_output import MODES, SQLITE3S, Row, Style
-from dqlite_py.cli.sql_script import (
-    TRANSACTIONS,
-    Rows,
-    Sql,
-    beginning,
-    first_transaction,
-    is_of_statement,
-    together,
-    whole,
-)
+from dqlite_py.cli.sql_script import TRANSACTIONS, Sql, beginning, first_transaction, whole
 from dqlite_py.cli.terminal import escape_controls
 from dqlite_py.cli.waiting import attentively, patiently
 from dqlite_py.client import (
@@ -116,11 +108,6 @@ class Shell:
     def is_unmade(self) -> bool:
         """Whether the database is still to be created."""
         return bool(self._unmade)
-
-    @property
-    def in_transaction(self) -> bool:
-        """Whether a transaction is open."""
-        return self._connection is not None and self._connection.in_transaction
 
     @property
     def connection(self) -> Connection:
@@ -237,10 +224,21 @@ class Shell:
 
         return attentively(self._targets, asked)
 
-    def run_text(self, text: str, command: Callable[[Shell, str], Any]) -> None:
+    def run_text(self, text: str | Batch, command: Callable[[Shell, str], Any]) -> None:
         """Run what was typed: a command with its dot, or statements one after the other."""
         with self.attend():
-            self._run_text(text, command)
+            if isinstance(text, Batch):
+                self._run_batch(text)
+            else:
+                self._run_text(text, command)
+
+    def _run_batch(self, batch: Batch) -> None:
+        began_s = time.monotonic()
+        if self.is_unmade:  # the first statement decides whether the database is created
+            batch.run_first(self.run_statement)
+        batch.run(self.connection)
+        if self.timer:
+            click.echo(f"{time.monotonic() - began_s:.3f} s", err=True)
 
     def _run_text(self, text: str, command: Callable[[Shell, str], Any]) -> None:
         if isinstance(text, Sql):
@@ -384,8 +382,8 @@ def read(shell: Shell, path: str) -> None:
         connection.commit()
     with open(path, encoding=encoding) as file:
         try:
-            for number, text in together(whole(file)):
-                what = statements.verb(text)
+            for number, text in batched(whole(file)):
+                what = statements.verb(text.texts[0] if isinstance(text, Batch) else text)
                 if not (decides or connection.in_transaction or what in {"", "PRAGMA"}):
                     connection.execute("BEGIN")
                 if what:
@@ -396,18 +394,15 @@ def read(shell: Shell, path: str) -> None:
             raise
 
 
-def _run_of(path: str, number: int, text: str, connection: Connection) -> None:
-    """Run a statement of a file; raise ClickException naming its line."""
-    was_open = connection.in_transaction
+def _run_of(path: str, number: int, work: str | Batch, connection: Connection) -> None:
+    """Run statements of a file; raise ClickException naming the line."""
     try:
-        connection.execute(text).close()
+        if isinstance(work, Batch):
+            work.run(connection)
+        else:
+            connection.execute(work).close()
     except Error as error:
-        is_intact = connection.in_transaction == was_open
-        if isinstance(text, Rows) and is_of_statement(error) and is_intact:
-            for line, single in text.singly:
-                _run_of(path, line, single, connection)
-            return
-        raise click.ClickException(f"{path}, line {number}: {error}") from None
+        raise click.ClickException(f"{path}, {place_of_error(number, work)}: {error}") from None
 
 
 def import_csv(shell: Shell, path: str, table: str) -> None:
@@ -685,9 +680,9 @@ def command(
         elif said:
             run_all(shell, enumerate(said, 1))
         else:
-            run_all(shell, together(whole(lines_of(sys.stdin))))
+            run_all(shell, batched(whole(lines_of(sys.stdin))))
         shell.make()
-        if shell.in_transaction:
+        if shell.database and shell.connection.in_transaction:
             click.echo("dqlite-py: the last transaction is undone: no COMMIT ended it", err=True)
     except UnicodeDecodeError as error:
         raise click.ClickException(f"what is read is no UTF-8 ({error}): save it so") from None
@@ -729,10 +724,9 @@ def _opened(
         raise advised(str(error), targets[0]) from None
 
 
-def run_all(shell: Shell, texts: Iterable[tuple[int, str]]) -> None:
+def run_all(shell: Shell, texts: Iterable[tuple[int, str | Batch]]) -> None:
     """Run everything, until an error or .quit. Raises Stopped naming the line."""
     for number, text in texts:
-        was_open = shell.in_transaction
         try:
             shell.run_text(text, run_dot)
         except Finished:
@@ -740,14 +734,9 @@ def run_all(shell: Shell, texts: Iterable[tuple[int, str]]) -> None:
         except (BrokenPipeError, Stopped):  # whoever reads has seen enough; no line is to blame
             raise
         except (Error, OSError, click.ClickException) as error:
-            # After ON CONFLICT ROLLBACK, the rows would be committed without their transaction.
-            is_intact = shell.in_transaction == was_open
-            if isinstance(text, Rows) and is_of_statement(error) and is_intact:
-                run_all(shell, text.singly)
-                continue
-            is_file = not text.startswith(".") and os.path.isfile(text)
+            is_file = isinstance(text, str) and not text.startswith(".") and os.path.isfile(text)
             remedy = f": it is a file, which `.read {text}` runs" if is_file else ""
-            raise Stopped(f"line {number}: {_reason(error)}{remedy}") from None
+            raise Stopped(f"{place_of_error(number, text)}: {_reason(error)}{remedy}") from None
 
 
 def converse(shell: Shell) -> None:

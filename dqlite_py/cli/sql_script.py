@@ -4,17 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from operator import itemgetter
 from typing import Final
 
-from dqlite_py import inserts, lexer
-from dqlite_py.client import (
-    IntegrityError,
-    OperationalError,
-    OutcomeUnknown,
-    TransactionLost,
-    statements,
-)
+from dqlite_py import lexer
+from dqlite_py.client import statements
 from dqlite_py.client.pragmas import SWITCHES, is_on, parted
 
 TRANSACTIONS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"}
@@ -129,26 +122,3 @@ class _Splitter:
             at += len(self._closer) or 1
             if not self._closer:
                 yield at
-
-
-class Rows(Sql):
-    """A statement that inserts the rows of several, each with the number of its line."""
-
-    singly: list[tuple[int, str]]
-
-
-def together(texts: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]]:
-    """Yield ``texts``, with consecutive INSERT statements into one table merged."""
-    for sql, singly in inserts.merged(texts, itemgetter(1)):
-        if len(singly) == 1:
-            yield singly[0]
-        else:
-            rows = Rows(sql)
-            rows.singly = singly
-            yield singly[0][0], rows
-
-
-def is_of_statement(error: Exception) -> bool:
-    """Return whether SQLite refused a statement, so that it certainly had no effect."""
-    is_refused = isinstance(error, IntegrityError | OperationalError)
-    return is_refused and not isinstance(error, TransactionLost | OutcomeUnknown)

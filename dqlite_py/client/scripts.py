@@ -32,7 +32,7 @@ _FOREIGN_KEYS = """SELECT foreign_keys,
 
 
 class Script:
-    """One call of ``executescript``, on a session with autocommit and no open transaction."""
+    """One script, on a session with autocommit."""
 
     def __init__(self, session: Session, max_characters: int) -> None:
         """``max_characters`` limits the SQL in one request."""
@@ -67,7 +67,7 @@ class Script:
         self._trace(texts)
         if len(texts) >= MIN_STATEMENTS:
             may_merge, _ = await self._shortcuts()
-            merged = _merged(texts) if may_merge else texts
+            merged = list(inserts.merged(texts)) if may_merge else texts
             if len(merged) < len(texts) and await self._try_at_once(merged):
                 return
         await session.execute_at_once(texts)
@@ -77,7 +77,7 @@ class Script:
         for changes_rows, group in groupby(parts, lambda part: part[0] in CHANGES):
             texts = [sql for _, sql in group]
             if changes_rows and len(texts) > 1:
-                await self._change_rows(texts)
+                await self.change_rows(texts)
             else:
                 await self._one_by_one(texts)
 
@@ -85,13 +85,14 @@ class Script:
         for sql in texts:
             (await self._session.execute(sql, ())).close()
 
-    async def _change_rows(self, texts: Sequence[str]) -> None:
+    async def change_rows(self, texts: Sequence[str]) -> None:
+        """Run INSERT, UPDATE and DELETE statements until one fails; rows are discarded."""
         self._session.kept.check_writes()
         may_merge = may_share = False
         if len(texts) >= MIN_STATEMENTS:
             may_merge, may_share = await self._shortcuts()
         for chunk in self._chunks(texts):
-            merged = _merged(chunk) if may_merge else chunk
+            merged = list(inserts.merged(chunk)) if may_merge else chunk
             if self._session.in_transaction:
                 if len(merged) < len(chunk) and await self._try_in_savepoint(merged):
                     self._trace(chunk)
@@ -166,11 +167,6 @@ class Script:
 def _sets_connection(part: tuple[str, str]) -> bool:
     verb, sql = part
     return verb == "PRAGMA" and statements.reads(sql)
-
-
-def _merged(texts: Sequence[str]) -> Sequence[str]:
-    """Merge INSERTs, except the last statement, whose count ``changes()`` returns afterwards."""
-    return [*(sql for sql, _ in inserts.merged(texts[:-1], str)), texts[-1]]
 
 
 def _is_refusal(error: Error) -> bool:

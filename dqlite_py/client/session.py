@@ -230,6 +230,11 @@ class Session:
         finally:
             self.autocommit = before
 
+    async def execute_changes(self, texts: Sequence[str]) -> None:
+        """Run statements as ``Script.change_rows`` does. The session must have autocommit."""
+        self._check_usable()
+        await self._guarded(Script(self, REQUEST_MAX_BYTES // 4).change_rows(texts))
+
     async def execute_at_once(self, texts: Sequence[str]) -> None:
         """Commit statements together in one request, without tracing them."""
         results = await self._at_once([_statement(sql) for sql in texts])

@@ -25,7 +25,7 @@ from prompt_toolkit.document import Document
 
 from dqlite_py.cli import sql_import
 from dqlite_py.cli.main import main
-from dqlite_py.cli.sql import AT_ONCE_BYTES, DOTS, together, whole
+from dqlite_py.cli.sql import AT_ONCE_BYTES, DOTS, whole
 from dqlite_py.cli.sql_prompt import Words
 from dqlite_py.client import Connection
 from tests.kit.fake_sql import FakeSql
@@ -666,52 +666,6 @@ def test_words_are_completed_by_where_they_stand() -> None:
     assert completed(".da") == [".databases"]
     assert completed("SELECT * FROM dri") == ["drink", "drinker"]
     assert completed("sel") == ["SELECT"]
-
-
-DUMPED = [
-    "INSERT INTO item VALUES(1,'a ''b''; c',NULL,-2.5e-10,X'00ff');\n",
-    "INSERT INTO item VALUES(2,replace('a\\nb','\\n',char(10)),3);\n",
-    "INSERT INTO item VALUES(3,unistr('a\\u000ab'));\n",
-]
-OTHERS = [
-    "INSERT INTO item VALUES((SELECT max(id) FROM item));",  # each sees those before it
-    "INSERT INTO item VALUES(1) RETURNING (id);",
-    "INSERT INTO item VALUES(1) ON CONFLICT DO UPDATE SET a = (SELECT max(id) FROM item);",
-    "INSERT INTO item VALUES(1 IN item);",
-    "INSERT INTO item VALUES(abs(last_insert_rowid()));",
-    'INSERT INTO item VALUES("changes" ());',
-    "INSERT OR FAIL INTO item VALUES(1);",
-    "INSERT INTO item VALUES(1) UNION VALUES(1);",
-    "COMMIT;",
-]
-
-
-def test_rows_of_a_dump_go_in_together() -> None:
-    (found,) = together(enumerate(DUMPED, 5))
-    assert found[0] == 5
-    with closing(sqlite3.connect(":memory:")) as one, closing(sqlite3.connect(":memory:")) as other:
-        for connection in (one, other):
-            connection.execute("CREATE TABLE item(a, b, c, d, e)")
-            connection.create_function("unistr", 1, str.upper)  # older SQLites lack it
-        same = [text.replace("(2,", "(0,0,2,").replace("(3,", "(0,0,0,3,") for text in DUMPED]
-        ((_, text),) = together(enumerate(same))
-        one.execute(text)
-        for each in same:
-            other.execute(each)
-        assert list(one.iterdump()) == list(other.iterdump())
-
-
-@pytest.mark.parametrize("other", OTHERS)
-def test_what_may_mean_something_else_together_stays_alone(other: str) -> None:
-    texts = [
-        (1, DUMPED[0]),
-        (2, other),
-        (3, other),
-        (4, other),
-        (5, DUMPED[0]),
-        (6, "INSERT INTO b VALUES(1);"),
-    ]
-    assert list(together(texts)) == texts
 
 
 def test_of_rows_that_went_together_the_wrong_one_is_named(service: FakeSql, database: str) -> None:

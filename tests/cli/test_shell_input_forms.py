@@ -11,8 +11,9 @@ from contextlib import closing
 
 import pytest
 
-from dqlite_py import lexer
-from dqlite_py.cli.sql_script import together, whole
+from dqlite_py import inserts, lexer
+from dqlite_py.cli.sql_batches import batched
+from dqlite_py.cli.sql_script import whole
 from tests.cli.test_shell import arguments_for, sql
 from tests.kit.fake_sql import FakeSql
 from tests.kit.processes import eventually
@@ -35,8 +36,22 @@ HEADS = [
 ]
 VALUES = [
     *("NULL", "-2.5e-3", "x'00'", "'a;''b'", "upper('a' || (1 + 2))", "1 -- c;\n", "4 / 2 - -1"),
-    *("(SELECT count(*) FROM t)", "changes()", "last_insert_rowid()", "(1, 1) IN seen"),
+    *("(SELECT count(*) FROM t)", "changes()", "(1, 1) IN seen"),
 ]
+OTHERS = ["UPDATE t SET b = changes() WHERE a % 7 = 0;\n", "DELETE FROM t WHERE a % 5 = 0;\n"]
+ORDER_DEPENDENT = [
+    "INSERT INTO t VALUES ((SELECT max(a) FROM t));",
+    "INSERT INTO t VALUES (1) RETURNING (a);",
+    "INSERT INTO t VALUES (1) ON CONFLICT DO UPDATE SET a = (SELECT max(a) FROM t);",
+    "INSERT INTO t VALUES (1 IN t);",
+    "INSERT INTO t VALUES (abs(last_insert_rowid()));",
+    'INSERT INTO t VALUES ("changes" ());',
+    "INSERT OR FAIL INTO t VALUES (1);",
+    "INSERT INTO t VALUES (1) UNION VALUES (1);",
+]
+CONTENT = """
+    SELECT a || quote(b) FROM t UNION ALL SELECT a || ' after ' || earlier FROM seen ORDER BY 1
+"""
 TAILS = ["", "", "", " ON CONFLICT (a) DO UPDATE SET b = b || excluded.b"]
 FORMS = {
     "one statement": lambda n: ["INSERT INTO t VALUES\n", *["(1, 'a;b'),\n"] * n, "(1, 2);\n"],
@@ -69,37 +84,53 @@ def test_lines_are_split_where_sqlite_ends_statements(seed: int) -> None:
         assert all(map(sqlite3.complete_statement, texts[:-1])), script
 
 
-def _outcome(texts: list[tuple[int, str]]) -> tuple[int | None, list[str]]:
-    """Return the line of the first error and the final content, as the shell gets them."""
-    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
-        connection.executescript(SCHEMA)
-
-        def run(texts: list[tuple[int, str]]) -> int | None:
-            for number, text in texts:
-                try:
-                    connection.execute(text)
-                except sqlite3.IntegrityError:
-                    return run(text.singly) if hasattr(text, "singly") else number
-            return None
-
-        return run(texts), list(connection.iterdump())
+def _script(chance: random.Random) -> list[str]:
+    lines = []
+    for _ in range(4):
+        head, tail = chance.choice(HEADS), chance.choice(TAILS)
+        for _ in range(chance.randrange(40)):
+            row = f"({chance.randrange(4000)}, {chance.choice(VALUES)})"
+            lines.append(f"{head}{row}{tail};\n")
+        lines.append(chance.choice(OTHERS))
+    return lines
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_merged_inserts_have_the_effect_of_the_single_ones(seed: int) -> None:
-    chance, saved = random.Random(seed), 0
-    for _ in range(40):
-        script = []
-        for _ in range(4):
-            head, tail = chance.choice(HEADS), chance.choice(TAILS)
-            for _ in range(chance.randrange(12)):
-                row = f"({chance.randrange(200)}, {chance.choice(VALUES)})"
-                script.append(f"{head}{row}{tail};\n")
-        texts = list(whole("".join(script).splitlines(keepends=True)))
-        merged = list(together(texts))
-        assert _outcome(merged) == _outcome(texts), "".join(script)
-        saved += len(texts) - len(merged)
-    assert saved > 50
+@pytest.mark.parametrize("seed", range(20))
+def test_a_pipe_has_the_effect_of_its_single_statements(service: FakeSql, seed: int) -> None:
+    chance = random.Random(seed)
+    statements, database = _script(chance), f"random{seed}"
+    in_transaction = chance.random() < 0.5
+    if in_transaction:
+        statements = ["BEGIN;\n", *statements, "COMMIT;\n"]
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as model:
+        model.executescript(SCHEMA)
+        line, expected = 1, ""
+        for statement in statements:
+            try:
+                model.execute(statement)
+            except sqlite3.IntegrityError as error:
+                expected = f"dqlite-py: line {line}: {error}\n"
+                break
+            line += statement.count("\n")
+        model.rollback()
+        content = "".join(f"{row}\n" for (row,) in model.execute(CONTENT))
+    assert sql(service, database, "--create", SCHEMA).returncode == 0
+    assert sql(service, database, typed="".join(statements)).stderr == expected
+    assert sql(service, database, "-list", CONTENT).stdout == content
+
+
+@pytest.mark.parametrize("statement", ORDER_DEPENDENT)
+def test_inserts_that_depend_on_earlier_ones_are_not_merged(statement: str) -> None:
+    assert list(inserts.merged([statement] * 3)) == [statement] * 3
+
+
+def test_writes_to_several_tables_share_requests(service: FakeSql) -> None:
+    assert sql(service, "shared", "--create", SCHEMA).returncode == 0
+    writes = "INSERT INTO seen SELECT 1, 'returning';\nUPDATE t SET b = 1;\n" * 500
+    calls = len(service.calls)
+    printed = sql(service, "shared", "-list", typed=f"{writes}DELETE FROM seen RETURNING a;")
+    assert printed.stdout == "1\n" * 500
+    assert len(service.calls) - calls < 10
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -119,7 +150,7 @@ def test_each_character_is_scanned_a_few_times(form: str, monkeypatch: pytest.Mo
     for name in ("BEFORE_SEMICOLON", "_THROUGH_SEMICOLON"):
         monkeypatch.setattr(lexer, name, Counting(getattr(lexer, name)))
     lines = FORMS[form](3000)
-    assert len(list(together(whole(lines)))) <= 3, "few round trips"
+    assert len(list(batched(whole(lines)))) <= 4, "few round trips"
     assert 0 < scanned <= 2 * sum(map(len, lines))
 
 
@@ -133,7 +164,7 @@ def test_a_command_may_follow_a_comment_but_not_a_statement(service: FakeSql) ->
 def test_rows_are_not_committed_after_a_conflict_has_ended_their_transaction(
     service: FakeSql,
 ) -> None:
-    rows = "".join(f"INSERT INTO t VALUES ({number});\n" for number in (1, 2, 2, 3))
+    rows = "".join(f"INSERT INTO t VALUES ({number});\n" for number in (*range(40), 2, 50))
     script = f"CREATE TABLE t (a UNIQUE ON CONFLICT ROLLBACK);\nBEGIN;\n{rows}COMMIT;\n"
     assert "UNIQUE constraint failed" in sql(service, "ended", "--create", typed=script).stderr
     assert sql(service, "ended", "-list", "SELECT count(*) FROM t").stdout == "0\n"
