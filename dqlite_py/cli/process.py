@@ -25,8 +25,8 @@ from dqlite_py.errors import DqliteError, Fatal, InvalidSetting, InvariantBroken
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.server.backup_checks import probe_destinations, require_valid_backup_settings
 from dqlite_py.server.membership import let_witness_join, reset_cluster
-from dqlite_py.server.server import Host, Server, run_until
-from dqlite_py.sql.watchdog import watching
+from dqlite_py.server.server import FLUSH_LIMIT_S, Host, Server, run_until
+from dqlite_py.sql.watchdog import is_any_statement_running, watching
 from dqlite_py.system import memory, open_files
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.event_loop import new_event_loop
@@ -40,6 +40,7 @@ YOUNG_THRESHOLD = 10_000  # objects made and not yet freed, after which the coll
 OLD_THRESHOLD = 10  # middle collections between two of all objects
 # The event loop gives up the interpreter at each send and for each piece of work of a thread. It
 # waits so long to have it back from a busy thread: Python's own 5 ms, several times a call, add up.
+STATEMENT_GRACE_S = 0.3  # after the last changes are archived, and before a stop is cancelled
 SWITCH_INTERVAL_S = 0.001
 
 
@@ -125,13 +126,27 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     process = ServerProcess(config, ServiceManager(os.environ), reload, _spare_the_collector)
     process.heed_signals()
-    beside = [asyncio.ensure_future(one) for one in (process.report(), memory.keep_small())]
+    chores = process.report(), memory.keep_small(), _exit_despite_statements(process.stop)
+    beside = [asyncio.ensure_future(one) for one in chores]
     try:
         with watching(config.limits.sql_memory_bytes, owns_process=True):
             return await run_until(process.stop, config, process.host)
     finally:
         for task in beside:
             task.cancel()
+
+
+async def _exit_despite_statements(stop: asyncio.Event) -> None:
+    """End the process if an SQL statement that SQLite cannot interrupt holds up its shutdown.
+
+    This is as safe as a crash: everything that was acknowledged is in the log.
+    """
+    await stop.wait()
+    await asyncio.sleep(FLUSH_LIMIT_S + STATEMENT_GRACE_S)
+    if is_any_statement_running():
+        log.warning("exiting without waiting for an SQL statement that cannot be interrupted")
+        are_logs_read()
+        os._exit(0)
 
 
 def _forget_what_imports_need() -> None:

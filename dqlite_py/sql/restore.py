@@ -204,7 +204,7 @@ class Restores:
         """Replace the database with the upload; return the new version."""
         limit_s = self._limits.statements_s + upload.size_bytes / _SLOWEST_BYTES_PER_S
         work = upload.work = Work(0, limit_s)
-        image = Image(upload.scratch, work.is_over)
+        image = Image(upload.scratch, work.is_over, work)
 
         def prepare() -> int:
             work.begin()

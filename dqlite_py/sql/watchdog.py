@@ -27,6 +27,11 @@ def default_budget_bytes() -> int:
     return max(_BUDGET_BYTES_MIN, min(DEFAULT_BUDGET_BYTES, share_bytes))
 
 
+def is_any_statement_running() -> bool:
+    """Return whether a user statement is running in this process."""
+    return bool(SUPERVISOR.running)
+
+
 class Watchdog:
     """Checks the running statements of the whole process once in each period."""
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import apsw
 
+from dqlite_py.sqlite import excerpts
 from dqlite_py.sqlite.bounded_functions import BoundedFunctions
 from dqlite_py.sqlite.connections import STATEMENT_CACHE
 from dqlite_py.sqlite.costs import (
@@ -38,6 +39,7 @@ class ConnectionLimits:
     def __init__(self, connection: apsw.Connection, caller: Caller) -> None:
         self._connection = connection
         self.functions = BoundedFunctions(connection, caller)
+        excerpts.register(connection)
         self._schema = SchemaCosts(())
         self._schema_token: int | None = None  # ``_schema`` is rebuilt when it changes
         self._depth = SchemaDepth()
@@ -58,6 +60,10 @@ class ConnectionLimits:
             self.functions.install(self._schema.replaced)
             self._schema_token = token
 
+    def with_checks(self, sql: str) -> str:
+        """Return the text to run for a statement, once the schema is known; see ``excerpts``."""
+        return excerpts.with_checks(sql, self._schema.older_fts_tables)
+
     def begin(
         self, sql: str, runs: Sequence[Any], touched: Touched, deadline: Deadline | None
     ) -> bool:
@@ -76,6 +82,18 @@ class ConnectionLimits:
         self.allowance = allowance
         self.execution = SUPERVISOR.start(self._connection, deadline)
         return not self._schema or touched.schema_token == self._schema_token
+
+    def supervise_checks(self, deadline: Deadline | None) -> Execution:
+        """Supervise the server's own work on a foreign file, such as a restore, until ``end``."""
+        self.execution = SUPERVISOR.start(self._connection, deadline)
+        return self.execution
+
+    def restrict_to_tables(self) -> None:
+        """Lower the length limits for statements that compute any index or generated column."""
+        touched = Touched()
+        touched.evaluates_any_table = True
+        self.allowance = UNRESTRICTED
+        self.restrict(touched)
 
     def restrict(self, touched: Touched) -> None:
         """Lower the length limits for a statement that is compiled and about to run."""

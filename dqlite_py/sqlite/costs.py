@@ -32,13 +32,12 @@ _REPLACEABLE: Final = {
 _PATTERNS: Final = ("like", "glob")
 _PATCHES: Final = ("json_patch", "jsonb_patch")
 _SHAPES: Final = ("geopoly_overlap", "geopoly_within")
-_SNIPPET: Final = "snippet"
 _MATCH: Final = "match"
 _OPERATORS: Final = (*_PATTERNS, _MATCH)
 _FULL_TEXT_QUERY_BYTES: Final = 32 << 10  # FTS5 parses a query in quadratic time
 _COMPUTED_QUERY_BYTES: Final = 128 << 10
-_COSTLY: Final = frozenset((*_REPLACEABLE, *_OPERATORS, *_PATCHES, *_SHAPES, _SNIPPET))
-_STEMS: Final = ("instr", "replace", "trim", "unhex", *_OPERATORS, "_patch", "geopoly", _SNIPPET)
+_COSTLY: Final = frozenset((*_REPLACEABLE, *_OPERATORS, *_PATCHES, *_SHAPES))
+_STEMS: Final = ("instr", "replace", "trim", "unhex", *_OPERATORS, "_patch", "geopoly")
 # Their result is about as large as their arguments together, at most.
 _TRANSPARENT: Final = frozenset(
     (
@@ -53,9 +52,10 @@ _LONG_TEXT_BYTES: Final = 8 << 10  # a literal in a shorter text fits in every c
 # The objects of a schema that can have costly calls, long literals, or deep nesting.
 _SCHEMA_OBJECTS: Final = f"""SELECT CAST(type AS BLOB), CAST(name AS BLOB), CAST(tbl_name AS BLOB),
     CAST(sql AS BLOB) FROM main.sqlite_schema WHERE octet_length(sql) > {_LONG_TEXT_BYTES}
-    OR type LIKE 'view' OR type LIKE 'trigger' OR sql LIKE '%as%(%'
+    OR type LIKE 'view' OR type LIKE 'trigger' OR sql LIKE '%as%(%' OR sql LIKE 'create virtual%'
     OR {" OR ".join(f"sql LIKE '%{stem}%'" for stem in _STEMS)}"""  # noqa: S608
-_TOKENS: Final = re.compile(
+_OLDER_FTS: Final = re.compile(r"\busing\W{1,20}fts[34]\b", re.IGNORECASE)
+TOKENS: Final = re.compile(
     rf"(?:{COMMENT}|\ufeff)|(?P<token>(?>[xX]?'[^']*+')++|(?>\"[^\"]*+\")++|(?>`[^`]*+`)++"
     rf"|{QUOTED}|{VARIABLE}|{ID_CHARACTER}++|\|\||\S)",
     re.DOTALL | re.ASCII,
@@ -166,8 +166,6 @@ def _allowance(name: str, size_bytes: int | None) -> Allowance:
             return Allowance(_COMPUTED_QUERY_BYTES)
         is_short = size_bytes <= _FULL_TEXT_QUERY_BYTES
         return UNRESTRICTED if is_short else Allowance(_FULL_TEXT_QUERY_BYTES)
-    if name == _SNIPPET:
-        return UNRESTRICTED
     product = _PATCH_PRODUCT if name in _PATCHES else _SHAPE_BYTES**2
     value_bytes = isqrt(product) if size_bytes is None else product // max(1, size_bytes)
     return UNRESTRICTED if value_bytes >= VALUE_BYTES_MAX else Allowance(value_bytes)
@@ -187,7 +185,7 @@ def longest_literal(sql: str) -> int:
 
 def tokens_of(sql: str) -> list[str]:
     """Return the tokens of a text as SQLite splits it, without blanks and comments."""
-    return [found[1] for found in _TOKENS.finditer(sql) if found[1]]
+    return [found[1] for found in TOKENS.finditer(sql) if found[1]]
 
 
 def _is_bound(word: str) -> bool:
@@ -200,9 +198,7 @@ def _arguments(tokens: Sequence[str]) -> Iterable[tuple[str, int, bool]]:
     name = ""
     for at, word in enumerate(tokens):
         if word == "(":
-            if name == _SNIPPET:
-                yield name, at + 1, False
-            open_calls.append("" if name in (*_OPERATORS, _SNIPPET) else name)
+            open_calls.append("" if name in _OPERATORS else name)
         elif word == ")":
             del open_calls[-1:]
         elif word == "," and open_calls and open_calls[-1]:
@@ -275,7 +271,10 @@ class SchemaCosts:
         self._by_name: dict[str, Allowance] = {}
         self._of_tables = UNRESTRICTED
         self.replaced: frozenset[str] = frozenset()  # built-in functions
+        self.older_fts_tables: set[str] = set()  # of FTS3 and FTS4
         for kind, name, table, sql in objects:
+            if kind == "table" and _OLDER_FTS.search(sql):
+                self.older_fts_tables.add(name.lower())
             allowance = self.by_text[hash(sql)] = known.get(hash(sql)) or _of_definition(sql)
             if allowance is UNRESTRICTED:
                 continue

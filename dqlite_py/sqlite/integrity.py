@@ -5,7 +5,8 @@ The latter also serves schemas that need a collation or function that we lack.
 
 from __future__ import annotations
 
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
 
 import apsw
 
@@ -14,6 +15,8 @@ from dqlite_py.sqlite.renewal import quoted
 from dqlite_py.sqlite.replacement import LOCK_BYTE
 from dqlite_py.vfs.genesis import HEADER_BYTES, page_count_of
 from dqlite_py.vfs.wal import VirtualWal, WalIndex
+
+STRUCTURAL: Final = "*** in database"  # how SQLite begins a report about pages
 
 
 def require_pages(path: str, file: apsw.VFSFile, wal: VirtualWal, index: WalIndex) -> None:
@@ -53,6 +56,20 @@ def database_problems(connection: Any) -> list[str]:
         query = "SELECT name FROM sqlite_schema WHERE type = 'table'"
         tables = [name for (name,) in connection.execute(query)]
         return [problem for name in tables for problem in table_problems(connection, name) or ()]
+
+
+def is_structure_sound(connection: Any) -> bool:
+    """Return whether all pages and records make sense, whatever their content is."""
+    query = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage"
+    try:
+        for (table,) in connection.execute(query).fetchall():
+            with suppress(apsw.SQLError, apsw.TooBigError):  # it needs a function that we lack
+                problems = _problems(connection, f"PRAGMA quick_check({quoted(table)})")
+                if any(problem.startswith(STRUCTURAL) for problem in problems):
+                    return False
+    except (apsw.CorruptError, apsw.NotADBError):
+        return False
+    return True
 
 
 def _is_of_virtual_table(error: apsw.CorruptError) -> bool:

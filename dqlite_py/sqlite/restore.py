@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import field
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -26,7 +27,8 @@ from dqlite_py.sqlite.guard import OURS, Guard
 from dqlite_py.sqlite.integrity import table_problems
 from dqlite_py.sqlite.renewal import quoted
 from dqlite_py.sqlite.scratch_vfs import ScratchFiles, ScratchVFS
-from dqlite_py.sqlite.statements import MEMORY_BYTES_MAX, StatementError
+from dqlite_py.sqlite.statements import StatementError
+from dqlite_py.sqlite.supervisor import SUPERVISOR, Deadline, Execution
 from dqlite_py.vfs.genesis import HEADER_BYTES, PAGE_SIZES, page_count_of
 
 BUSY: Final = apsw.SQLITE_BUSY
@@ -55,6 +57,7 @@ _FTS5_INDEX_TABLES: Final = {
 }
 _MISSING_FEATURES: Final = ("no such collation sequence", "no such function", "unknown function")
 _SERVER_TABLES: Final = re.compile(rf"{OURS}(?:requests|changes|changes_kept_\d+|sqlite_[\d.]+)")
+_TOO_EXPENSIVE: Final = "checking it took too much time or memory"
 _SALVAGE: Final = "Use another backup, or salvage the file with `.recover` in sqlite3"
 _REMOVE: Final = "Drop the affected index or constraint from a copy of the file"
 _KEPT_OBJECTS: Final = f"""SELECT type, name, sql FROM sqlite_schema
@@ -85,8 +88,7 @@ def refusing() -> Iterator[None]:
             raise refused(apsw.SQLITE_FULL, "the leader's disk is full") from error
         raise refused(apsw.SQLITE_IOERR, f"the leader's disk failed ({error})") from error
     except apsw.InterruptError as error:
-        reason = "checking it took too much time or memory"
-        raise refused(apsw.SQLITE_INTERRUPT, reason) from error
+        raise refused(apsw.SQLITE_INTERRUPT, _TOO_EXPENSIVE) from error
     except (apsw.CorruptError, apsw.NotADBError) as error:
         if "malformed database schema" in str(error):
             reason = f"the server cannot load its schema ({error})"
@@ -112,8 +114,9 @@ class _Findings:
 class Image:
     """The temporary files of one restore. Its methods block, and run one at a time."""
 
-    def __init__(self, files: ScratchFiles, is_over: Callable[[], bool]) -> None:
-        """``is_over`` returns true once the work should be interrupted."""
+    def __init__(self, files: ScratchFiles, is_over: Callable[[], bool], deadline: Deadline | None = None) -> None:
+        """``is_over`` returns true once the work should be interrupted; likewise ``deadline``."""
+        self._deadline = deadline
         self._files = files
         self._is_over = is_over
 
@@ -131,7 +134,8 @@ class Image:
                 rows = _user_objects(rows)
                 trees = [tree for tree in all_trees if not _is_ours(tree.row.table)]
                 _check_fts5_tables(rows)
-                findings = _check_tables(source, trees)
+                with _within_limits(source):
+                    findings = _check_tables(source, trees)
                 btrees.write_schema(source, btrees.placeholder_rows(all_trees))
                 _check_btrees(source, trees, findings.unchecked)
                 btrees.write_schema(source, btrees.placeholder_rows(trees))
@@ -144,8 +148,9 @@ class Image:
             self._copy_header_fields(header)
             with self._connect(PREPARED) as target:
                 btrees.write_schema(target, btrees.original_rows(target, rows, trees))
-                _rebuild_unchecked_indexes(target, rows, findings.unchecked)
-                _rebuild_indexes(target, findings.stale_indexes)
+                with _within_limits(target):
+                    _rebuild_unchecked_indexes(target, rows, findings.unchecked)
+                    _rebuild_indexes(target, findings.stale_indexes)
             return self._size_bytes()
 
     def _check_header(self) -> bytes:
@@ -232,25 +237,48 @@ class Image:
     def _connect(self, name: str) -> Iterator[Connection]:
         """Open a file with the functions and limits that decide whether a member can load it."""
         vfs = ScratchVFS(self._files)
-        max_memory_bytes = apsw.memory_used() + MEMORY_BYTES_MAX
         flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_URI
-        connection = None
+        connection = limits = execution = None
         try:
             with refusing():
                 connection = apsw.Connection(name, flags=flags, vfs=vfs.vfs_name)
                 connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
-                Guard.of(connection)
-                connection.set_progress_handler(
-                    lambda: self._is_over() or apsw.memory_used() > max_memory_bytes,
-                    _PROGRESS_STEPS,
-                )
+                limits = Guard.of(connection).limits
+                execution = limits.supervise_checks(self._deadline)
+                connection.set_progress_handler(partial(self._stops, execution), _PROGRESS_STEPS)
                 for setting in ("journal_mode=OFF", "ignore_check_constraints=1", "temp_store=1"):
                     connection.execute(f"PRAGMA {setting}").fetchall()
             yield connection
         finally:
+            if limits is not None:
+                limits.end()
             if connection is not None:
                 connection.close(True)
             vfs.unregister()
+            # A stop can show as any error, or as a check that SQLite could not make.
+            if execution is not None and execution.stop_reason is not None:
+                raise refused(apsw.SQLITE_INTERRUPT, _TOO_EXPENSIVE)
+
+    def _stops(self, execution: Execution) -> bool:
+        return self._is_over() or SUPERVISOR.must_stop(execution)
+
+
+@contextmanager
+def _within_limits(connection: Connection) -> Iterator[None]:
+    """Refuse a schema that a user could not create, and bound the functions that it calls."""
+    guard = Guard.of(connection)
+    guard.limits.see_schema(guard.schema_token())
+    if guard.limits.is_schema_too_deep:
+        reason = "its views, triggers or generated columns are nested too deeply"
+        raise refused(apsw.SQLITE_TOOBIG, reason)
+    if guard.limits.schema_bytes() > SUPERVISOR.schema_bytes_max:
+        reason = f"its schema takes more than {SUPERVISOR.schema_bytes_max >> 20} MiB of memory"
+        raise refused(apsw.SQLITE_TOOBIG, reason, "Raise --sql-memory-limit")
+    guard.limits.restrict_to_tables()
+    try:
+        yield
+    finally:
+        guard.limits.lift()
 
 
 def _is_ours(name: str) -> bool:

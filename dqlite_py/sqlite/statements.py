@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import field
+from functools import partial
 from itertools import chain, islice
 from sys import getsizeof
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -16,6 +17,7 @@ from dqlite_py.errors import RequestRefused
 from dqlite_py.records import dataclass
 from dqlite_py.sqlite.columns import BLANK, described, description_of, named, see_schema_for
 from dqlite_py.sqlite.connection_state import ConnectionState
+from dqlite_py.sqlite.excerpts import without_checks
 from dqlite_py.sqlite.guard import (
     NO_SAVEPOINTS,
     OURS,
@@ -26,10 +28,12 @@ from dqlite_py.sqlite.guard import (
     without_ours,
 )
 from dqlite_py.sqlite.haste import INLINE_BYTES, INLINE_VALUES, Haste
+from dqlite_py.sqlite.integrity import is_structure_sound
 from dqlite_py.sqlite.nesting import is_too_deep
 from dqlite_py.sqlite.parameters import Positional
-from dqlite_py.sqlite.supervisor import SUPERVISOR, Deadline, Execution, StopReason
+from dqlite_py.sqlite.supervisor import SUPERVISOR, Deadline, Execution, StopReason, roll_back
 from dqlite_py.sqlite.touched import NONE, Tables, Touched
+from dqlite_py.vfs.sums import DamagedPageError
 
 Value: TypeAlias = int | float | str | bytes | None
 Parameters: TypeAlias = Sequence[Value] | Mapping[str, Value]
@@ -46,7 +50,6 @@ MISUSE: Final = apsw.SQLITE_MISUSE
 INTERRUPTED: Final = apsw.SQLITE_INTERRUPT
 NO_MEMORY: Final = apsw.SQLITE_NOMEM
 ENDED: Final = apsw.SQLITE_ABORT_ROLLBACK
-MEMORY_BYTES_MAX = 256 << 20
 # Statements that say how many rows they changed.
 _COUNTED: Final = re.compile(
     rf"{BLANK}(?:insert|update|delete|replace|with)\b",
@@ -156,7 +159,7 @@ class Statements:
         self._late = self._defers_keys = False
         self._knows_schema = False  # the guard does, as it is now
         self._inside = self._between_runs = False  # the savepoint of a run
-        self._deadline = deadline
+        self._deadline, self._may_write = deadline, may_write
         # Of the running or the last statement:
         self._execution: Execution | None = None
         self._positional: Positional | None = None
@@ -212,6 +215,8 @@ class Statements:
         self._execution = self._positional = self._schema_bytes = None
         start_bytes = apsw.memory_used()
         try:
+            self._admit(sql)
+            sql = guard.limits.with_checks(sql)
             self._positional = Positional.of(sql)
             if self._positional is not None:
                 sql, runs = self._positional.sql, self._by_position(self._positional, runs)
@@ -258,7 +263,6 @@ class Statements:
     ) -> None:
         """Compile the statement under its limits, and run it for each set of parameters."""
         guard = self._guard
-        self._admit(sql)
         guard.begin(sql, runs[0] if runs else ())
         can_cache = guard.limits.begin(sql, runs, guard.touched, self._deadline)
         self._execution = guard.limits.execution
@@ -344,10 +348,11 @@ class Statements:
         return self._named(described(self._connection, sql, parameters, USERS, qualified=qualified))
 
     def _named(self, description: Any) -> list[tuple[str, str]]:
-        columns = named(description)
-        if self._positional is None:
-            return columns
-        return [(self._positional.original(name), declared) for name, declared in columns]
+        return [(self._original(name), declared) for name, declared in named(description)]
+
+    def _original(self, text: str) -> str:
+        """Return a part of the rewritten statement as the user has written it."""
+        return without_checks(text if self._positional is None else self._positional.original(text))
 
     def _count(self, result: Result) -> None:
         result.changes = self._connection.changes()
@@ -514,7 +519,7 @@ class Statements:
         if self._inside:
             is_undone = isinstance(error, apsw.ConstraintError) and self._log is None
             if self._connection.in_transaction and not is_undone:
-                self._ours("ROLLBACK TO statement")
+                SUPERVISOR.retrying(partial(self._ours, "ROLLBACK TO statement"))
             self._leave()
 
     def _weigh(self, row: Row) -> None:
@@ -528,12 +533,7 @@ class Statements:
 
     def _stops(self) -> bool:
         self._late = self._late or self._is_late()
-        execution = self._execution
-        if execution is None:
-            return self._late
-        if not SUPERVISOR.is_watched and SUPERVISOR.exceeds_budget(execution):
-            execution.stop_reason = StopReason.MEMORY
-        return self._late or execution.stop_reason is not None
+        return self._late or (self._execution is not None and SUPERVISOR.must_stop(self._execution))
 
     def _out_of_memory(self) -> StatementError:
         message = (
@@ -561,13 +561,35 @@ class Statements:
             return self._error(apsw.SQLITE_INTERRUPT, "interrupted: the statement took too long")
         if not isinstance(error, apsw.Error):  # a NUL in the text, or a text that is not UTF-8
             return self._error(apsw.SQLITE_MISUSE, str(error))
+        if getattr(error, "extendedresult", None) == apsw.SQLITE_CORRUPT:
+            return self._inconsistency(error)
         return self._sqlite_refusal(sql, error) if is_the_statements(error) else error
+
+    def _inconsistency(self, error: apsw.Error) -> Exception:
+        """Return what to raise for SQLITE_CORRUPT: ``error`` itself if the file is damaged.
+
+        Users can make an index disagree with its table, for example by writing into a blob. That
+        is the same on every member, so another member's file would not help.
+        """
+        if isinstance(error, DamagedPageError):
+            return error
+        self._guard.on = False
+        try:
+            if not is_structure_sound(self._connection):
+                return error
+        except apsw.InterruptError:
+            if not self._late:
+                raise
+        if self._may_write:
+            roll_back(self._connection)  # SQLite would refuse all further writes in it
+        message = f"{error}: run PRAGMA integrity_check, and REINDEX the indexes that it names"
+        return self._error(apsw.SQLITE_CORRUPT, message)
 
     def _sqlite_refusal(self, sql: str, error: apsw.Error) -> StatementError:
         """Return SQLite's error in terms of the text that the user has sent."""
         code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
         at: int = getattr(error, "error_offset", -1)
-        original = str if self._positional is None else self._positional.original
+        original = self._original
         if at > 0:  # SQLite counts bytes
             at = max(-1, len(original(sql.encode()[:at].decode(errors="ignore"))) - self._ahead)
         if isinstance(error, apsw.TooBigError):

@@ -200,6 +200,12 @@ class Supervisor:
             return grown_bytes > self.budget_bytes
         return used_bytes > self.budget_bytes and grown_bytes > self.budget_bytes // 8
 
+    def must_stop(self, execution: Execution) -> bool:
+        """Return whether a statement is to end; for its own progress handler."""
+        if not self.is_watched and self.exceeds_budget(execution):
+            execution.stop_reason = StopReason.MEMORY
+        return execution.stop_reason is not None
+
     def apply_hard_limit(self) -> None:
         """Set SQLite's hard heap limit, which is in force only while a user statement runs."""
         if not self.owns_heap:

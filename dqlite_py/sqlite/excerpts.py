@@ -1,0 +1,88 @@
+"""A bound for FTS5's snippet() and highlight(), which take quadratic time in the matches of a row.
+
+They cannot be interrupted, and a replacement could not call them. So each call in a statement is
+wrapped in a check of the number of matches. SQLite does not allow them in views or triggers here.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container
+from typing import Final
+
+import apsw
+
+from dqlite_py.sqlite.costs import TOKENS
+
+MATCHES_MAX: Final = 20_000  # in one row: three seconds for snippet()
+_COPIED_BYTES_MAX: Final = 1 << 34  # both copy their whole result for each match that they mark
+_FUNCTIONS: Final = ("snippet", "highlight")
+_CHECK: Final = "fts5_check_matches"
+_REWRITABLE: Final = ("select", "with", "values", "insert", "replace", "update", "delete")
+_BEFORE_TABLE: Final = frozenset(
+    ("into", "with", "recursive", "table", "exists", "references", "from", "join", ".")
+)
+_MARK: Final = "/*\x02*/"
+_END: Final = f" END{_MARK}"
+_ADDED: Final = re.compile(
+    rf"CASE{re.escape(_MARK)}WHEN {_CHECK}\(.*?\){re.escape(_MARK)}THEN |{re.escape(_END)}",
+    re.DOTALL,
+)
+
+
+def register(connection: apsw.Connection) -> None:
+    """Give a connection the function that ``with_checks`` inserts."""
+    connection.register_fts5_function(_CHECK, _check)
+
+
+def _check(api: apsw.FTS5ExtensionApi) -> int:
+    matches = api.inst_count
+    # Sizes are in tokens. Eight bytes for each is an estimate that includes the markup.
+    if matches > MATCHES_MAX or matches * api.column_size() * 8 > _COPIED_BYTES_MAX:
+        raise apsw.TooBigError(
+            f"a row has {matches} matches, too many for snippet() or highlight(): "
+            "search for a rarer term, or split the document"
+        )
+    return 1
+
+
+def with_checks(sql: str, older_tables: Container[str]) -> str:
+    """Return the statement with a check before each call. FTS3 and FTS4 tables need none."""
+    lowered = sql.lower()
+    if "snippet" not in lowered and "highlight" not in lowered:
+        return sql
+    tokens = [found for found in TOKENS.finditer(sql) if found[1]]
+    words = [found[1].strip('"`[]').lower() if found[1][0] != "'" else "'" for found in tokens]
+    if not _is_rewritable(words):
+        return sql
+    insertions: list[tuple[int, str]] = []
+    open_calls: list[int | None] = []  # for each open parenthesis: the token of its call's name
+    for at, found in enumerate(tokens):
+        if found[1] == "(":
+            table_end = at + (3 if words[at + 2 : at + 3] == ["."] else 1)
+            is_call = at > 1 and words[at - 1] in _FUNCTIONS and words[at - 2] not in _BEFORE_TABLE
+            is_call = is_call and words[table_end + 1 : table_end + 2] == [","]
+            open_calls.append(at - 1 if is_call and words[table_end] not in older_tables else None)
+        elif found[1] == ")" and open_calls and (name := open_calls.pop()) is not None:
+            if words[at + 1 : at + 3] == ["as", "("]:
+                continue  # the columns of a CTE
+            table = tokens[name + 2 : name + (5 if words[name + 3] == "." else 3)]
+            check = f"{_CHECK}({''.join(part[1] for part in table)})"
+            insertions.append((tokens[name].start(), f"CASE{_MARK}WHEN {check}{_MARK}THEN "))
+            insertions.append((found.end(), _END))
+    pieces, end = [], 0
+    for offset, text in sorted(insertions):
+        pieces += [sql[end:offset], text]
+        end = offset
+    return "".join((*pieces, sql[end:]))
+
+
+def _is_rewritable(words: list[str]) -> bool:
+    """Return whether SQLite runs the statement's expressions now, and stores none of them."""
+    first = [word for word in words[:12] if word != ";"]
+    return bool(first) and (first[0] in _REWRITABLE or first[:2] == ["create", "table"])
+
+
+def without_checks(text: str) -> str:
+    """Return a column name or a part of a statement as the user has written it."""
+    return _ADDED.sub("", text) if _MARK in text else text
