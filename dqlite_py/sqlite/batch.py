@@ -18,6 +18,7 @@ from dqlite_py.errors import (
     StatementFailed,
     TransactionEnded,
 )
+from dqlite_py.sqlite import uncommitted
 from dqlite_py.sqlite.connections import translate
 from dqlite_py.sqlite.supervisor import SUPERVISOR, OutOfMemory, roll_back
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
@@ -122,6 +123,8 @@ class BatchRunner:
                 if not done:
                     self._undo(frames)
                     restore(start)
+                if self.budget is not None:
+                    uncommitted.forget(self._wal)
             if done:
                 return results
 
@@ -139,6 +142,8 @@ class BatchRunner:
     def _spend(self, budget: Budget, first: int, frame: int) -> None:
         """End the transaction that began at frame ``first`` if its budget refuses ``frame``."""
         wal = self._wal
+        if not wal.commit_sizes[frame] and self._kept_frames != NO_LIMIT:  # it has an overflow
+            uncommitted.count(wal, first, frame + 1)
         recent = slice(max(first, frame + 1 - CHECKED_FRAMES), frame + 1)
         pages = wal.commit_sizes[frame] or max(wal.numbers[recent])
         refusal = budget.spend((frame + 1 - first) * wal.page_size, pages * wal.page_size)
@@ -183,11 +188,13 @@ class BatchRunner:
         finally:
             if done:
                 self._wal.frame_limit = NO_LIMIT
+                uncommitted.forget(self._wal)
             else:
                 self.undo()
 
     def undo(self) -> None:
         """Take all of it back."""
+        uncommitted.forget(self._wal)
         self._wal.frame_limit = NO_LIMIT
         roll_back(self._connection)
 

@@ -6,9 +6,9 @@ No locks: taking a connection is one ``deque.popleft``, which is atomic, so whoe
 from __future__ import annotations
 
 import math
-import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from typing import Any, TypeVar
 
 import apsw
@@ -50,17 +50,12 @@ class Stop:
         return self.wanted or self.interrupted
 
 
-class _CurrentRead(threading.local):
-    stop: Stop | None = None
-
-
-_CURRENT = _CurrentRead()
+_CURRENT: ContextVar[Stop] = ContextVar("stop")  # each thread has a context of its own
 
 
 def current_stop() -> Stop:
     """(reader) Return the ``Stop`` of the read that this thread is running."""
-    assert _CURRENT.stop is not None
-    return _CURRENT.stop
+    return _CURRENT.get()
 
 
 def stop_with_current_read(session: object) -> None:
@@ -138,7 +133,9 @@ class ReaderPool:
                 raise ReadInterrupted if self._closed or self.paused else TooManyRequests from None
             reader = taken[0]
             reader.since_s = 0.0 if self._clock is None else self._clock.now_s()
-            reader.stop = _CURRENT.stop = stop
+            reader.stop = stop
+            if stop is not None:
+                _CURRENT.set(stop)
             if isinstance(query, Streamed):
                 query.begins(stop)
             reader.ends_s = reader.since_s + ALONE_S_MAX if first_step is None else math.inf
