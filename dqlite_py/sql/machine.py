@@ -202,6 +202,7 @@ class SqlMachine:
         statements = Statements(
             session,
             is_late=work.is_over,
+            deadline=work,
             result_bytes_max=RESULT_BYTES_MAX,
             shows_rows=asked.may_read,
             go_on=command.each,

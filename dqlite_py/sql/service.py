@@ -414,7 +414,9 @@ class SqlService:
 
         def query(session: Session) -> pb.QueryResponse | None:
             work.begin()
-            return reads.read_all(session, request, version, work.is_over, _LEADERS_ANSWER_BYTES)
+            return reads.read_all(
+                session, request, version, work.is_over, _LEADERS_ANSWER_BYTES, work
+            )
 
         with charged_to(tenant):
             response, newest = await databases.read(request.database, query)

@@ -373,6 +373,7 @@ def _run_one(session: Session, found: _Open, request: pb.TransactRequest) -> pb.
     statements = Statements(
         session,
         is_late=lambda: held.over or work.is_over(),
+        deadline=work,
         result_bytes_max=PACKED_BYTES_MAX if found.packs_rows else RESULT_BYTES_MAX,
         savepoints=True,
         shows_rows=found.may_read,

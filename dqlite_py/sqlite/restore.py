@@ -114,7 +114,9 @@ class _Findings:
 class Image:
     """The temporary files of one restore. Its methods block, and run one at a time."""
 
-    def __init__(self, files: ScratchFiles, is_over: Callable[[], bool], deadline: Deadline | None = None) -> None:
+    def __init__(
+        self, files: ScratchFiles, is_over: Callable[[], bool], deadline: Deadline | None = None
+    ) -> None:
         """``is_over`` returns true once the work should be interrupted; likewise ``deadline``."""
         self._deadline = deadline
         self._files = files
