@@ -4,6 +4,7 @@ A connection gets one only when a statement or its schema needs it (see ``costs`
 until it is closed, because SQLite cannot restore a built-in function. Plain texts and blobs are
 handled in Python in linear time. All other arguments go to SQLite's own function on a side
 connection if that is cheap, and are refused if it is not. So a result always equals SQLite's.
+A text that is not valid UTF-8 cannot pass through Python, and fails the statement.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ class ConnectionLimits:
     def __init__(self, connection: apsw.Connection, caller: Caller) -> None:
         self._connection = connection
         self.functions = BoundedFunctions(connection, caller)
-        excerpts.register(connection)
+        self._checks_excerpts = False
         self._schema = SchemaCosts(())
         self._schema_token: int | None = None  # ``_schema`` is rebuilt when it changes
         self._depth = SchemaDepth()
@@ -62,7 +62,11 @@ class ConnectionLimits:
 
     def with_checks(self, sql: str) -> str:
         """Return the text to run for a statement, once the schema is known; see ``excerpts``."""
-        return excerpts.with_checks(sql, self._schema.older_fts_tables)
+        checked = excerpts.with_checks(sql, self._schema.older_fts_tables)
+        if checked != sql and not self._checks_excerpts:
+            excerpts.register(self._connection)
+            self._checks_excerpts = True
+        return checked
 
     def begin(
         self, sql: str, runs: Sequence[Any], touched: Touched, deadline: Deadline | None
@@ -99,8 +103,9 @@ class ConnectionLimits:
         """Lower the length limits for a statement that is compiled and about to run."""
         if self._schema:
             touched.schema_token = self._schema_token
-            by_schema = self._schema.allowance(touched.names, any_table=touched.evaluates_any_table)
-            self.allowance = self.allowance.joined(by_schema)
+            self.allowance = self._schema.allowance(
+                self.allowance, touched.names, any_table=touched.evaluates_any_table
+            )
         allowance, self._is_restricted = self.allowance, True
         self._connection.limit(_PATTERN_LENGTH, allowance.pattern_bytes)
         if allowance.value_bytes != VALUE_BYTES_MAX:

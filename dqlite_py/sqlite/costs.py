@@ -10,7 +10,7 @@ limit. See docs/decisions/0019-statement-limits.md for the measurements.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import isqrt
 from typing import Any, Final, NamedTuple
 
@@ -54,7 +54,7 @@ _SCHEMA_OBJECTS: Final = f"""SELECT CAST(type AS BLOB), CAST(name AS BLOB), CAST
     CAST(sql AS BLOB) FROM main.sqlite_schema WHERE octet_length(sql) > {_LONG_TEXT_BYTES}
     OR type LIKE 'view' OR type LIKE 'trigger' OR sql LIKE '%as%(%' OR sql LIKE 'create virtual%'
     OR {" OR ".join(f"sql LIKE '%{stem}%'" for stem in _STEMS)}"""  # noqa: S608
-_OLDER_FTS: Final = re.compile(r"\busing\W{1,20}fts[34]\b", re.IGNORECASE)
+_FTS_MODULE: Final = re.compile(r"\busing\W{1,20}fts([345])\b", re.IGNORECASE)
 TOKENS: Final = re.compile(
     rf"(?:{COMMENT}|\ufeff)|(?P<token>(?>[xX]?'[^']*+')++|(?>\"[^\"]*+\")++|(?>`[^`]*+`)++"
     rf"|{QUOTED}|{VARIABLE}|{ID_CHARACTER}++|\|\||\S)",
@@ -76,6 +76,7 @@ class Allowance(NamedTuple):
     pattern_bytes: int = SHORT_PATTERN_BYTES
     replaced: frozenset[str] = frozenset()  # built-in functions
     literal_bytes: int = 0  # of the longest literal in a view
+    full_text_bytes: int = VALUE_BYTES_MAX  # replaces ``value_bytes`` if it uses an FTS5 table
 
     def joined(self, other: Allowance) -> Allowance:
         """Return the limits for a statement that does what both describe."""
@@ -86,6 +87,7 @@ class Allowance(NamedTuple):
             max(self.pattern_bytes, other.pattern_bytes),
             self.replaced | other.replaced,
             max(self.literal_bytes, other.literal_bytes),
+            min(self.full_text_bytes, other.full_text_bytes),
         )
 
     def explain(self, message: str) -> str:
@@ -163,9 +165,9 @@ def _allowance(name: str, size_bytes: int | None) -> Allowance:
         return Allowance(_PATTERN_PRODUCT // pattern_bytes, pattern_bytes)
     if name == _MATCH:
         if size_bytes is None:
-            return Allowance(_COMPUTED_QUERY_BYTES)
+            return Allowance(full_text_bytes=_COMPUTED_QUERY_BYTES)
         is_short = size_bytes <= _FULL_TEXT_QUERY_BYTES
-        return UNRESTRICTED if is_short else Allowance(_FULL_TEXT_QUERY_BYTES)
+        return UNRESTRICTED if is_short else Allowance(full_text_bytes=_FULL_TEXT_QUERY_BYTES)
     product = _PATCH_PRODUCT if name in _PATCHES else _SHAPE_BYTES**2
     value_bytes = isqrt(product) if size_bytes is None else product // max(1, size_bytes)
     return UNRESTRICTED if value_bytes >= VALUE_BYTES_MAX else Allowance(value_bytes)
@@ -215,7 +217,7 @@ def _is_operator(tokens: Sequence[str], at: int) -> bool:
     """Return False where a word such as ``match`` is certainly the name of a table or a column."""
     before = tokens[at - 1].lower() if at else ","
     after = tokens[at + 1] if at + 1 < len(tokens) else ","
-    if before in ("into", "table", "references") or after in (",", ")", "=", ";"):
+    if before in ("into", "table", "exists", "references", ".") or after in (",", ")", "=", ";"):
         return False
     if after == "(":
         return True
@@ -271,10 +273,11 @@ class SchemaCosts:
         self._by_name: dict[str, Allowance] = {}
         self._of_tables = UNRESTRICTED
         self.replaced: frozenset[str] = frozenset()  # built-in functions
+        self._fts5_tables: set[str] = set()
         self.older_fts_tables: set[str] = set()  # of FTS3 and FTS4
         for kind, name, table, sql in objects:
-            if kind == "table" and _OLDER_FTS.search(sql):
-                self.older_fts_tables.add(name.lower())
+            if kind == "table" and (fts := _FTS_MODULE.search(sql)):
+                (self._fts5_tables if fts[1] == "5" else self.older_fts_tables).add(name.lower())
             allowance = self.by_text[hash(sql)] = known.get(hash(sql)) or _of_definition(sql)
             if allowance is UNRESTRICTED:
                 continue
@@ -285,14 +288,16 @@ class SchemaCosts:
                 self._of_tables = self._of_tables.joined(allowance)
 
     def __bool__(self) -> bool:
-        return bool(self._by_name)
+        return bool(self._by_name or self._fts5_tables)
 
-    def allowance(self, names: Iterable[str], *, any_table: bool) -> Allowance:
+    def allowance(self, own: Allowance, names: Collection[str], *, any_table: bool) -> Allowance:
         """Return the limits for a statement that uses these tables, views and triggers."""
-        allowance = self._of_tables if any_table else UNRESTRICTED
+        allowance = own.joined(self._of_tables) if any_table else own
         for name in names:
             allowance = allowance.joined(self._by_name.get(name, UNRESTRICTED))
-        return allowance
+        if allowance is UNRESTRICTED or self._fts5_tables.isdisjoint(names):
+            return allowance
+        return allowance.joined(Allowance(allowance.full_text_bytes))
 
 
 def _of_definition(sql: str) -> Allowance:

@@ -24,10 +24,8 @@ _BEFORE_TABLE: Final = frozenset(
 )
 _MARK: Final = "/*\x02*/"
 _END: Final = f" END{_MARK}"
-_ADDED: Final = re.compile(
-    rf"CASE{re.escape(_MARK)}WHEN {_CHECK}\(.*?\){re.escape(_MARK)}THEN |{re.escape(_END)}",
-    re.DOTALL,
-)
+_M: Final = re.escape(_MARK)  # the first one is missing at the start of a column's name
+_ADDED: Final = re.compile(rf"(?:{_M})?CASE{_M}WHEN {_CHECK}\(.*?\){_M}THEN | END{_M}", re.DOTALL)
 
 
 def register(connection: apsw.Connection) -> None:
@@ -68,7 +66,7 @@ def with_checks(sql: str, older_tables: Container[str]) -> str:
                 continue  # the columns of a CTE
             table = tokens[name + 2 : name + (5 if words[name + 3] == "." else 3)]
             check = f"{_CHECK}({''.join(part[1] for part in table)})"
-            insertions.append((tokens[name].start(), f"CASE{_MARK}WHEN {check}{_MARK}THEN "))
+            insertions.append((tokens[name].start(), f"{_MARK}CASE{_MARK}WHEN {check}{_MARK}THEN "))
             insertions.append((found.end(), _END))
     pieces, end = [], 0
     for offset, text in sorted(insertions):

@@ -31,6 +31,8 @@ def is_too_deep(sql: str) -> bool:
         return False
     lowered = sql.lower()
     levels = lowered.count("select") + lowered.count("values") + 1
+    if "create" in lowered:  # SQLite compiles the generated columns of a new table at once
+        levels += lowered.count("as")
     return (
         levels * _EXPRESSION_DEPTH_MAX > STATEMENT_DEPTH_MAX
         and _depth(tokens_of(lowered)) > STATEMENT_DEPTH_MAX

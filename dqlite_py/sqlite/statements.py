@@ -568,7 +568,7 @@ class Statements:
     def _inconsistency(self, error: apsw.Error) -> Exception:
         """Return what to raise for SQLITE_CORRUPT: ``error`` itself if the file is damaged.
 
-        Users can make an index disagree with its table, for example by writing into a blob. That
+        Users can make an index disagree with its table, for example by adding a column. That
         is the same on every member, so another member's file would not help.
         """
         if isinstance(error, DamagedPageError):

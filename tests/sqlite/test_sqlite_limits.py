@@ -1,0 +1,213 @@
+"""No statement takes unbounded time, memory, stack or disk, and no error of one is fatal."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import apsw
+import pytest
+
+from dqlite_py.sql.limits import Work
+from dqlite_py.sql.watchdog import watching
+from dqlite_py.sqlite import temporary_files
+from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.statements import Result, StatementError, Statements, look
+from dqlite_py.sqlite.supervisor import SUPERVISOR
+from dqlite_py.sqlite.temporary_files import TemporaryFiles
+from dqlite_py.system.disk import OsDisk
+from dqlite_py.system.memory import available_bytes
+from tests.kit import hostile_sql
+from tests.kit.replicated import create, execute, statement
+
+BUDGET_BYTES = 32 << 20
+SORT = f"""{hostile_sql.ENDLESS} SELECT count(*) FROM (
+    SELECT DISTINCT hex(randomblob(500)) FROM (SELECT i FROM n LIMIT 8000) ORDER BY 1)"""
+
+
+@pytest.fixture
+def database(tmp_path: Path) -> Iterator[Database]:
+    opened = create(tmp_path, "app")
+    with watching(BUDGET_BYTES + apsw.memory_used(), owns_process=True):
+        yield opened
+    opened.close()
+    assert apsw.hard_heap_limit(-1) == 0
+
+
+def run(session: Any, sql: str, parameters: Any = (), limit_s: float = 30.0) -> Result:
+    work = Work(0, limit_s)
+    work.begin()
+    statements = Statements(
+        session, is_late=work.is_over, deadline=work, result_bytes_max=1 << 20, may_write=True
+    )
+    return statements.run(sql, [parameters])
+
+
+def write(database: Database, sql: str, parameters: Any = (), limit_s: float = 30.0) -> Result:
+    (result,) = execute(database, lambda session: run(session, sql, parameters, limit_s)).results
+    if isinstance(result, Exception):
+        raise result
+    assert isinstance(result, Result)
+    return result
+
+
+@pytest.mark.parametrize("kind", hostile_sql.KINDS)
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 25))]
+)
+def test_a_hostile_statement_ends_within_the_budget(
+    database: Database, kind: str, seed: int
+) -> None:
+    """Without the limits each runs for minutes, takes gigabytes, or overflows the stack."""
+    hostile = hostile_sql.KINDS[kind](Random(seed))
+    for sql in hostile_sql.SCHEMA if kind == "full_text" else hostile_sql.SCHEMA[:3]:
+        write(database, sql)
+    apsw.memory_high_water(True)
+    with suppress(StatementError):
+        for sql in hostile.setup:
+            write(database, sql, limit_s=0.1)
+    with suppress(StatementError):
+        database.read(lambda session: run(session, hostile.sql, hostile.parameters, 0.1))
+    with suppress(StatementError):
+        write(database, f"INSERT INTO sink SELECT 1 FROM ({hostile.sql})", hostile.parameters, 0.1)
+    if len(hostile.sql) < 4096:
+        database.read_now(
+            lambda session: look(session, hostile.sql, hostile.parameters, is_late=bool),
+            is_one_statement=True,
+        )
+    assert apsw.memory_high_water(False) <= SUPERVISOR.budget_bytes * 3 // 2
+    assert not SUPERVISOR.running
+    assert write(database, "SELECT length(hex(zeroblob(1000000))), x FROM item").rows == [(2e6, 1)]
+
+
+def test_a_view_that_is_redefined_gets_new_limits(database: Database) -> None:
+    def query() -> Result:
+        return database.read(lambda session: run(session, "SELECT * FROM outer_view"))
+
+    write(database, "CREATE VIEW outer_view AS SELECT 1")
+    for _ in range(2):  # each reader has compiled it
+        query()
+    write(database, "DROP VIEW outer_view")
+    write(database, "CREATE VIEW inner_view AS SELECT x LIKE x FROM (SELECT hex(zeroblob(400)) x)")
+    write(database, "CREATE VIEW outer_view AS SELECT * FROM inner_view")
+    assert query().rows == [(1,)]
+
+
+def test_the_servers_statements_succeed_while_users_fill_the_heap(
+    database: Database, tmp_path: Path
+) -> None:
+    keys = create(tmp_path, "keys")
+    execute(keys, statement("CREATE TABLE kv(value)"))
+    sizes = BUDGET_BYTES * 2 // 5, BUDGET_BYTES  # the second exceeds the reserve
+
+    def hold_memory(session: Any) -> None:
+        def meanwhile(_columns: object, rows: Iterable[object]) -> None:
+            assert apsw.hard_heap_limit(-1) > 0
+            for size_bytes in sizes:
+                query = "SELECT length(printf('%.*c', ?, 'a'))"
+                job = statement(f"INSERT INTO kv {query}", (size_bytes,))
+                assert execute(keys, job, refuses_first=True).results == [[]]
+                assert execute(keys, job).results == [[]]
+                for read in (keys.read, keys.read_now):
+                    assert read(statement(query, (size_bytes,))) == [(size_bytes,)]
+            list(rows)
+
+        statements = Statements(session, is_late=bool, result_bytes_max=0)
+        statements.run("SELECT randomblob(?)", [(BUDGET_BYTES * 15 // 16,)], meanwhile)
+
+    with pytest.raises(StatementError, match=r"too much memory|a row of the result"):
+        database.read(hold_memory)
+    assert keys.read(statement("SELECT count(*) FROM kv")) == [(4,)]
+    keys.close()
+
+
+def test_a_schema_cannot_grow_beyond_its_limit(database: Database) -> None:
+    columns = ", ".join(f"column_{number} DEFAULT '{'x' * 100}'" for number in range(2000))
+    with pytest.raises(StatementError, match="schema would take more than"):
+        [write(database, f"CREATE TABLE t{number}({columns})") for number in range(100)]
+    write(database, "DROP TABLE t0")
+    write(database, "CREATE TABLE small(a)")
+
+
+def test_large_programs_do_not_stay_in_the_statement_cache(database: Database) -> None:
+    write(database, "CREATE TABLE item(x)")
+    links = "".join(f", a{n + 1} AS (SELECT x + x AS x FROM a{n})" for n in range(13))
+    before_bytes = apsw.memory_used()
+    for number in range(16):
+        write(database, f"WITH a0 AS (SELECT x FROM item){links} SELECT x, {number} FROM a13")
+    assert apsw.memory_used() - before_bytes < 4 << 20
+
+
+def test_an_index_that_a_user_has_spoiled_fails_only_statements(database: Database) -> None:
+    write(database, "CREATE TABLE t(a, c)")
+    write(database, 'CREATE INDEX i ON t(a) WHERE "b" NOT NULL')  # a string, until b is a column
+    write(database, "INSERT INTO t VALUES(1, 2)")
+    write(database, "ALTER TABLE t ADD COLUMN b")
+    write(database, "DELETE FROM t WHERE rowid = 1")
+    query = "SELECT c FROM t INDEXED BY i WHERE a = 1 AND b NOT NULL"
+    with pytest.raises(StatementError, match="REINDEX"):
+        database.read(lambda session: run(session, query))
+    outcome = execute(
+        database,
+        statement("INSERT INTO t(rowid, a) VALUES(5, 5)"),
+        lambda session: run(session, f"INSERT INTO t(c) {query}"),
+    )
+    assert isinstance(outcome.results[1], StatementError)
+    write(database, "REINDEX i")
+    assert write(database, query).rows == []
+    assert write(database, "SELECT a FROM t").rows == [(5,)]
+
+
+def test_temporary_files_are_in_their_directory_and_fail_only_statements(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory, open_files, free = tmp_path / "temp", set[str](), [True]
+
+    def require_room(_size_bytes: int) -> None:
+        with os.scandir("/proc/self/fd") as descriptors:
+            open_files.update(os.readlink(descriptor) for descriptor in descriptors)
+        if not free[0]:
+            raise OSError(errno.ENOSPC, "reserved")
+
+    files = TemporaryFiles(OsDisk(), str(directory), require_room)
+    database = create(tmp_path, "app", temporary=files, writer_cache_kib=512)
+    directory.touch()
+    with pytest.raises(StatementError, match="cannot use a temporary file"):
+        write(database, SORT)
+    directory.unlink()
+    assert write(database, SORT).rows == [(8000,)]
+    assert any(name.startswith(f"{directory}/") for name in open_files)
+    assert list(directory.iterdir()) == []
+    free[0] = False
+    for attempt in (lambda: write(database, SORT), lambda: database.read(lambda s: run(s, SORT))):
+        with pytest.raises(StatementError, match=r"temporary file .*: reserved") as refused:
+            attempt()
+        assert refused.value.name == "SQLITE_FULL"
+    free[0] = True
+    monkeypatch.setattr(temporary_files, "TEMPORARY_BYTES_MAX", 2 << 20)
+    with pytest.raises(StatementError, match="too much room"):
+        write(database, SORT)
+    assert write(database, SORT.replace("8000", "100")).rows == [(100,)]
+    database.close()
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "files"),
+    [
+        ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": "1000", "memory.max": "2000"}),
+        ("0::/host/path", {"memory.max": "1000"}),
+        ("3:cpu:/\n2:memory:/a", {"memory/a/memory.limit_in_bytes": "1000"}),
+    ],
+)
+def test_the_lowest_cgroup_limit_counts(tmp_path: Path, cgroup: str, files: dict[str, str]) -> None:
+    assert available_bytes(str(tmp_path)) > 1 << 20
+    paths = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in {**paths, "proc/self/cgroup": cgroup}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert available_bytes(str(tmp_path)) == 1000
