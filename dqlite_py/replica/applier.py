@@ -41,7 +41,7 @@ from dqlite_py.replica.entries import (
     QuotaEntry,
 )
 from dqlite_py.replica.figures import ReplicaCounters
-from dqlite_py.replica.full_disk import when_space_allows
+from dqlite_py.replica.full_disk import SPACE_RETRY_S, when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.membership import apply_change, decode_context
@@ -197,11 +197,21 @@ class Applier:
     async def _apply(self, entries: Sequence[Entry]) -> None:
         position = 0
         while position < len(entries):
+            if self._checkpointer.lacks_space:
+                await self._wait_for_memory(entries[position])
             async with self._applied.lock:
                 began_s, first = self._clock.now_s(), position
                 position = await self._apply_run(entries, position)
                 self._timed(self._clock.now_s() - began_s, entries[first].index, position - first)
             await self.progressed()
+
+    async def _wait_for_memory(self, entry: Entry) -> None:
+        """Hold a follower's entry back while its pages would exceed the limit for a full disk."""
+        content = codec.decode(entry.data) if entry.kind is EntryKind.NORMAL else None
+        while isinstance(content, FramesEntry) and self._raw.role is not Role.LEADER:
+            if self._checkpointer.has_memory_for(self._databases.created_at(content.database)):
+                return
+            await asyncio.sleep(SPACE_RETRY_S)
 
     def _timed(self, taken_s: float, index: int, count: int) -> None:
         self._counters.apply_s.observe(taken_s)

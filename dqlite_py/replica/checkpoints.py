@@ -129,17 +129,24 @@ class Checkpointer:
             self._wanted.set()
 
     async def room_to_apply(self) -> None:
-        """Return when a follower may put more pages into the virtual WALs.
+        """Return when the virtual WALs have room again, or no checkpoint can make any.
 
-        If checkpoints lack space, it may use twice the hard limit. A leader stops writing at that
-        limit, so its followers still reach the entries that free space, such as a drop.
+        Without disk space a follower goes on, so that it reaches the entries that free some, such
+        as a drop. ``has_memory_for`` bounds its pages then.
         """
-        limit_bytes = 2 * self._limits.checkpoint_hard_bytes
-        while not self._databases.primary_room.is_set():
-            if self.lacks_space and self._databases.wal_bytes < limit_bytes:
-                return
+        while not (self._databases.primary_room.is_set() or self.lacks_space):
             self._may_apply.clear()
             await self._may_apply.wait()
+
+    def has_memory_for(self, hosted: HostedDatabase | None) -> bool:
+        """Tell whether a follower may take more pages of a database while checkpoints lack space.
+
+        All WALs together may hold twice the hard limit, and that of etcd's database always once.
+        """
+        hard_bytes = self._limits.checkpoint_hard_bytes
+        if not self.lacks_space or self._databases.wal_bytes < 2 * hard_bytes:
+            return True
+        return hosted is None or (hosted.machine.remembers and hosted.db.wal_bytes < hard_bytes)
 
     async def run(self) -> None:
         """Checkpoint whenever one is due, until cancelled."""

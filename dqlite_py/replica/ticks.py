@@ -189,9 +189,7 @@ class FullLeader:
             return
         is_blocked = self._checkpointer.lacks_space and not self._databases.room.is_set()
         cannot_log = self._driver.is_log_full and raw.stable_commit < raw.commit
-        cannot_apply = raw.applied < raw.commit and (
-            self._databases.waiting_for_space or (is_blocked and raw.applied < raw.term_start_index)
-        )
+        cannot_apply = self._databases.waiting_for_space and raw.applied < raw.commit
         if cannot_log or cannot_apply:
             pause_s = _STANDS_STILL_S
         elif is_blocked and not self._without_space().issuperset(self._membership.other_servers()):

@@ -396,8 +396,8 @@ MUTANTS: Final = (
     Mutant(
         name="follower-waits-for-a-stuck-checkpoint",
         within="Checkpointer.room_to_apply",
-        old="self.lacks_space and self._databases.wal_bytes < limit_bytes",
-        new="False",
+        old="self._databases.primary_room.is_set() or self.lacks_space",
+        new="self._databases.primary_room.is_set()",
         slip="a checkpoint will make room",
         breaks="a drop reaches every member of a full cluster",
         chosen_from="design",

@@ -28,6 +28,9 @@ from tests.simulation.churn import MAKE, READING
 from tests.simulation.full_disks import CAPACITY_BYTES, ReservingCluster
 
 KIB = 1 << 10
+_LITTLE_MEMORY = replace(
+    SMALL_LIMITS, checkpoint_hard_bytes=256 * KIB, checkpoint_soft_bytes=64 * KIB
+)
 _IN_PARTS = replace(
     SMALL_LIMITS,
     undivided_frames_bytes_max=6 * KIB,
@@ -119,7 +122,7 @@ def test_followers_reach_a_drop_although_no_checkpoint_frees_their_memory(tmp_pa
         for member in cluster.members:
             _refuse_writes(member, "/app-")
         while leader.parts.databases.room.is_set():
-            await _sql(leader, "INSERT INTO t(b) VALUES(randomblob(20000))")
+            await _sql(leader, "INSERT INTO t(b) VALUES(randomblob(200000))")
         await asyncio.sleep(10.0)
         for member in cluster.members:
             _refuse_writes(member, ".sqlite")
@@ -129,8 +132,24 @@ def test_followers_reach_a_drop_although_no_checkpoint_frees_their_memory(tmp_pa
         )
         await put(leader_of(cluster), b"after")
 
-    limits = replace(SMALL_LIMITS, checkpoint_hard_bytes=256 * KIB, checkpoint_soft_bytes=64 * KIB)
-    play(tmp_path, scene, kind=ReservingCluster, limits=limits)
+    play(tmp_path, scene, kind=ReservingCluster, limits=_LITTLE_MEMORY)
+
+
+def test_a_follower_without_checkpoints_bounds_its_memory(tmp_path: Path) -> None:
+    async def scene(cluster: Any) -> None:
+        leader = leader_of(cluster)
+        full = others_than(cluster, leader)[0]
+        await _make_database(leader, 0)
+        await asyncio.sleep(1.0)
+        _refuse_writes(full, "/app-")
+        for _ in range(60):
+            await _sql(leader, "INSERT INTO t(b) VALUES(randomblob(20000))")
+            await asyncio.sleep(0.1)
+        assert 512 * KIB <= full.parts.databases.wal_bytes < 600 * KIB
+        full.disk.fault = None
+        await assert_identical(cluster)
+
+    play(tmp_path, scene, kind=ReservingCluster, limits=_LITTLE_MEMORY)
 
 
 def test_a_leader_that_cannot_append_hands_over_and_keeps_serving(tmp_path: Path) -> None:

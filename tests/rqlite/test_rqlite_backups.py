@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import http.client
 import random
+import shutil
 import socket
 import sqlite3
 from collections.abc import Iterable, Iterator
@@ -15,9 +16,8 @@ from typing import Any, Final
 
 import pytest
 
-from tests.integration.test_disk_full import small_disk  # noqa: F401 - a fixture
 from tests.kit.memory import forget_peak, peak_bytes
-from tests.kit.processes import Cluster, eventually
+from tests.kit.processes import Cluster, eventually, run
 from tests.programs.contents import assert_same, contents
 from tests.rqlite.asking import Answer, ask, download, rows
 from tests.rqlite.test_rqlite_model import changing_leaders
@@ -177,17 +177,31 @@ def test_an_interrupted_upload_changes_nothing(follower: str, database: str) -> 
     assert rows(follower, database, "SELECT name FROM sqlite_schema") == [["t"]]
 
 
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[Path]:
+    """A file system with space for small writes, but not for a temporary file of 60 MiB."""
+    path = tmp_path / "small"
+    path.mkdir()
+    mounted = run(["mount", "-t", "tmpfs", "-o", "size=80m", "tmpfs", str(path)])
+    if mounted.returncode:
+        pytest.skip(f"a small file system cannot be mounted here: {mounted.stderr.strip()}")
+    yield path
+    assert run(["umount", "--lazy", str(path)]).returncode == 0
+
+
 @pytest.mark.long
-def test_temporary_files_leave_the_last_free_space_to_the_log(small_disk: Path) -> None:  # noqa: F811
+def test_temporary_files_leave_the_last_free_space_to_the_log(small_disk: Path) -> None:
     with Cluster(size=1, directory=small_disk) as cluster:
         endpoint = cluster.start().endpoints[0]
         assert loaded(ask(endpoint, "/db/load", b"CREATE TABLE t(a); INSERT INTO t VALUES (1)"))
-        for response in (
-            ask(endpoint, "/db/load", b"DELETE FROM t;" + b" " * (30 << 20)),
-            ask(endpoint, "/db/backup?fmt=sql"),
-        ):
-            assert response.status == 429, response
-        assert loaded(ask(endpoint, "/db/execute", ["INSERT INTO t VALUES (2)"]))
+        response = ask(endpoint, "/db/load", b"DELETE FROM t;" + b" " * (60 << 20))
+        assert response.status == 429, response
+        eventually(lambda: not leftovers(cluster), "the temporary files are removed")
+        insert = ["INSERT INTO t VALUES (2)"]
+        eventually(lambda: "error" not in ask(endpoint, "/db/execute", insert).text, "a write")
+        (small_disk / "filler").write_bytes(bytes(shutil.disk_usage(small_disk).free - (1 << 20)))
+        response = ask(endpoint, "/db/backup?fmt=sql")
+        assert response.status == 429, response
         assert rows(endpoint, "main", "SELECT a FROM t") == [[1], [2]]
         eventually(lambda: not leftovers(cluster), "the temporary files are removed")
 
