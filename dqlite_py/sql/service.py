@@ -51,6 +51,7 @@ from dqlite_py.sql.pieces import Pieces
 from dqlite_py.sql.restore import Restores
 from dqlite_py.sql.short import ShortQueries
 from dqlite_py.sql.transactions import Conversation, Transactions
+from dqlite_py.sql.vacuum import Submit, is_vacuum, vacuum_in_steps
 from dqlite_py.sql.writer_shares import Postponed, WriterShares
 from dqlite_py.sqlite import change_log
 from dqlite_py.sqlite.matching import with_indexes
@@ -58,6 +59,7 @@ from dqlite_py.sqlite.offered import Offered, offering
 from dqlite_py.sqlite.readers import stop_with_current_read
 from dqlite_py.sqlite.statements import (
     ERROR,
+    FULL,
     MISUSE,
     TOO_LARGE,
     StatementError,
@@ -209,12 +211,17 @@ class SqlService:
         if named[1]:
             self._running.setdefault(named, []).append(work)
         grant = write_grant(self._book, caller, database, partial(setattr, work, "stopped", True))
+        submit: Submit = partial(self._replica.databases.submit, database, size_bytes=size_bytes)
+        if tenant.user:
+            submit = partial(self._submit_in_turn, tenant, size_bytes=size_bytes)
         try:
             with self._transactions.waiting:
-                if tenant.user:
-                    outcome = await self._submit_in_turn(tenant, asked, size_bytes)
-                else:
-                    outcome = await self._replica.databases.submit(database, asked, size_bytes)
+                try:
+                    outcome = await submit(asked)
+                except StatementError as error:
+                    if error.code != FULL or not is_vacuum(request):
+                        raise
+                    outcome = await vacuum_in_steps(submit, asked)
         except StatementError:
             grant.check()  # the statement was interrupted, and has had no effect
             raise

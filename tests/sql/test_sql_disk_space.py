@@ -133,6 +133,21 @@ def test_a_deletion_lends_its_allowance_to_no_other_write(tmp_path: Path) -> Non
     with_table(tmp_path, scene)
 
 
+def test_vacuum_works_without_free_space_and_deletions_are_paced(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader, now_s = leader_of(cluster), asyncio.get_running_loop().time
+        await execute(leader, rows(90, 100_000))
+        await leave(leader, 0)
+        assert not await error_of(leader, "DELETE FROM t WHERE rowid <= 70")
+        start_s = now_s()
+        assert not await error_of(others_than(cluster, leader)[0], "VACUUM")
+        assert now_s() - start_s > 1  # virtual time: it has moved more than half a reserve
+        assert (await query(leader, "PRAGMA freelist_count"))[0] == [0]
+        assert (await query(leader, "SELECT count(*), min(length(v)) FROM t"))[0] == [(40, 100_000)]
+
+    with_table(tmp_path, scene)
+
+
 def test_transactions_in_different_databases_share_the_space(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, names = leader_of(cluster), "abcdef"
@@ -156,7 +171,7 @@ def test_a_huge_transaction_is_stopped_while_it_runs(
         if limit == "quota":
             await leader.replica.databases.set_quota(NAME, MIB)
         else:
-            await leave(others_than(cluster, leader)[0], FLOORS.sql_bytes + 10 * MIB)
+            await leave(others_than(cluster, leader)[0], FLOORS.sql_bytes + 15 * MIB)
         overflow_writes = []
         leader.disk.fault = lambda operation, path: (
             overflow_writes.append(path) if operation == "pwrite" and "overflow" in path else None
@@ -173,7 +188,7 @@ def test_a_huge_transaction_is_stopped_while_it_runs(
             response = await execute(leader, rows(300, 100_000))
         assert response.error.name == FULL
         assert ("may have" if limit == "quota" else "lacks disk space") in response.error.message
-        assert len(overflow_writes) * cluster.limits.page_size < 2 * MIB
+        assert 0 < len(overflow_writes) * cluster.limits.page_size < 2 * MIB
         assert not await error_of(leader, rows(1, 10))
         assert (await query(leader, "SELECT count(*) FROM t"))[0] == [21]
 
@@ -206,7 +221,8 @@ def test_a_burst_of_puts_is_refused_before_the_next_report(tmp_path: Path) -> No
         leader = leader_of(cluster)
         full = others_than(cluster, leader)[0]
         await leave(full, FLOORS.keys_bytes + 250_000)
-        full.replica._parts.space._measure = lambda stale=full.replica.disk_space(): stale
+        stale = full.replica.disk_space()
+        full.parts.space._measure = lambda: stale
         outcomes = [await outcome_of(put(leader, b"%d" % n, bytes(50_000))) for n in range(8)]
         assert not isinstance(outcomes[0], NoSpace)
         assert isinstance(outcomes[-1], NoSpace)
