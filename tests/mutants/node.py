@@ -130,8 +130,8 @@ MUTANTS: Final = (
     Mutant(
         name="checkpoint-without-closing-the-gate",
         within="Pipeline._pump",
-        old="hosted.rolling_back or self._gates or (not self._room.is_set())",
-        new="hosted.rolling_back or not self._room.is_set()",
+        old="self._gates",
+        new="0",
         slip="waiting until nothing is uncommitted is taken to be enough",
         breaks="rule 17: no batch begins until a snapshot for a member has its base",
         chosen_from="design",

@@ -161,6 +161,23 @@ def test_transactions_in_different_databases_share_the_space(tmp_path: Path) -> 
     with_table(tmp_path, scene)
 
 
+def test_an_open_transaction_keeps_its_space_from_other_databases(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await leader.replica.databases.create("other")
+        await run_sql(leader, "other", "CREATE TABLE t (v)")
+        await leave(others_than(cluster, leader)[0], FLOORS.sql_bytes + 20 * MIB)
+        talk = Talk(leader)
+        await talk.begin()
+        assert not (await talk.execute(rows(55, 100_000))).HasField("error")
+        assert (await run_sql(leader, "other", rows(62, 100_000))).error.name == FULL
+        await talk.give_up()
+        await asyncio.sleep(0.1)
+        assert not (await run_sql(leader, "other", rows(62, 100_000))).HasField("error")
+
+    with_table(tmp_path, scene)
+
+
 @pytest.mark.parametrize("interactive", [False, True])
 @pytest.mark.parametrize("limit", ["quota", "disk"])
 def test_a_huge_transaction_is_stopped_while_it_runs(

@@ -1,0 +1,52 @@
+"""What `status` and the status page say about low disks."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from dqlite_py.pb.admin_pb2 import DiskSpace
+from dqlite_py.status.findings import Sight
+from dqlite_py.status.overview import drawn
+from tests.status import posed
+
+MIB = posed.MIB
+
+
+def shown(available_mib: int, *errors: str) -> dict[str, Any]:
+    """Return the page of a server that has heard of the disk of n2, which it cannot ask."""
+    report = posed.report(["n1", "n2"], 1, errors=errors)
+    for member_id, mib in ((1, 900), (2, available_mib)):
+        disk = DiskSpace(member_id=member_id, available_bytes=mib * MIB, capacity_bytes=1000 * MIB)
+        disk.sql_floor_bytes, disk.keys_floor_bytes = 64 * MIB, 32 * MIB
+        report.answer.described.disks.append(disk)
+    sight = Sight(0.0, (report.answer,), ())
+    return drawn(sight, sight, {1: report}, 1, posed.NOW_S)
+
+
+@pytest.mark.parametrize(
+    ("available_mib", "state"),
+    [
+        (200, None),
+        (100, "(100 MiB available) is nearly full, and SQL writes stop at 64.0 MiB"),
+        (65, "(65.0 MiB available) is full, so SQL databases cannot grow"),
+        (-3, "(0 B available) is full, so SQL writes and puts are refused"),
+    ],
+)
+def test_the_fullest_disk_has_a_tile_and_a_finding_when_it_is_low(
+    available_mib: int, state: str | None
+) -> None:
+    page = shown(available_mib)
+    expected = [] if state is None else [f"the disk of n2 {state}"]
+    assert [finding["what"] for finding in page["findings"]] == expected
+    (tile,) = [figure for figure in page["figures"] if figure["name"] == "Disk space"]
+    assert (tile["note"], tile["troubled"]) == ("available on n2, of 1000 MiB", bool(expected))
+
+
+@pytest.mark.parametrize(("available_mib", "advises_disarming"), [(10, False), (500, True)])
+def test_only_the_alarm_of_the_quota_is_to_be_disarmed(
+    available_mib: int, advises_disarming: bool
+) -> None:
+    (finding,) = shown(available_mib, "memberID:2 alarm:NOSPACE ")["findings"]
+    assert ("alarm disarm" in finding["remedy"]) == advises_disarming
