@@ -25,13 +25,13 @@ from dqlite_py.journal.reserve import Reserve
 from dqlite_py.journal.sums_file import SumsFile
 from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.records import dataclass
-from dqlite_py.replica.catalog import Catalog, DatabaseRecord
+from dqlite_py.replica.catalog import PRIMARY, Catalog, DatabaseRecord
 from dqlite_py.replica.contract import Machine
 from dqlite_py.replica.entries import CreateEntry
 from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.space import require_room
+from dqlite_py.replica.space import require_journal_room, require_room
 from dqlite_py.replica.unfinished import ReceivedParts, parts_record
 from dqlite_py.seams import Clock, Disk, Worker, Workers
 from dqlite_py.sqlite.checkpoint import opener_with_reserve
@@ -305,7 +305,7 @@ class DatabaseSet:
             clock=seams.clock,
             open_main_file=seams.open_main_file,
             overflow=Overflow(self._overflow_disk, f"{path}-overflow"),
-            temporary=self._temporary_files(),
+            temporary=self._temporary_files(record),
             sums=sums,
             large_bytes=self._limits.undivided_frames_bytes_max,
             **({} if machine.remembers else _SMALL_CACHES),
@@ -323,9 +323,13 @@ class DatabaseSet:
             heals=lambda error: self.heals(error),
         )
 
-    def _temporary_files(self) -> TemporaryFiles:
+    def _temporary_files(self, record: DatabaseRecord) -> TemporaryFiles:
+        """No floor applies to the journals of etcd's database: deleting keys must not fail."""
         disk, directory = self._overflow_disk, f"{self._paths.path}/{TEMPORARY_DIRECTORY}"
-        return TemporaryFiles(disk, directory, partial(require_room, disk, directory))
+        journals = (
+            None if record.name == PRIMARY else partial(require_journal_room, disk, directory)
+        )
+        return TemporaryFiles(disk, directory, partial(require_room, disk, directory), journals)
 
     def _store_sums(
         self, record: DatabaseRecord, base: BaseIndex, sums: PageSums, sums_file: SumsFile

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import apsw
@@ -19,6 +20,7 @@ from dqlite_py.vfs.wal import MainFileOpener, NodeVFS, VirtualWal
 TEMPORARY_DIRECTORY: Final = "temp"  # in the data directory
 TEMPORARY_BYTES_MAX: Final = 4 << 30  # of all temporary files of one database
 _CHECKED_BYTES: Final = 1 << 20  # the files grow by this much between two checks of the free space
+_JOURNAL_MEMORY_BYTES: Final = 2 << 20  # of each statement journal; a longer one goes to the disk
 _serial = itertools.count(1)
 
 
@@ -31,19 +33,33 @@ class TemporaryFileFailed(apsw.FullError):
 class TemporaryFiles:
     """The temporary files of one database. Callable from any thread."""
 
-    def __init__(self, disk: Disk, directory: str, require_room: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        disk: Disk,
+        directory: str,
+        require_room: Callable[[int], None],
+        require_journal_room: Callable[[int], None] | None = None,
+    ) -> None:
         """``require_room`` raises OSError unless so many more bytes leave the disk's reserve free.
+
+        ``require_journal_room`` does that for statement journals. Without it only the disk itself
+        limits them.
 
         A file has a name in ``directory`` only for a moment. The server empties that directory at
         its start, in case it has crashed in that moment.
         """
         self._disk = disk
         self._directory = directory
-        self._require_room = require_room
+        self._require_room, self._require_journal_room = require_room, require_journal_room
         self._sizes: dict[int, int] = {}  # of the open files, by their serial number
 
-    def create(self) -> UnlockedFile:
+    def create(self, *, is_journal: bool = False) -> UnlockedFile:
         """Return a new file, which disappears when it is closed. Raises TemporaryFileFailed."""
+        if is_journal:
+            return UnlockedFile(_Journal(partial(self._open, self._require_journal_room)), None)
+        return UnlockedFile(self._open(self._require_room), None)
+
+    def _open(self, require_room: Callable[[int], None] | None) -> DiskFile:
         serial = next(_serial)
         path = f"{self._directory}/sqlite-{serial}"
         try:
@@ -57,9 +73,11 @@ class TemporaryFiles:
         except OSError as error:
             raise _failure(error) from error
         self._sizes[serial] = 0
-        return UnlockedFile(_File(self, serial, file), None)
+        return _File(self, serial, file, require_room)
 
-    def grow(self, serial: int, size_bytes: int) -> None:
+    def grow(
+        self, serial: int, size_bytes: int, require_room: Callable[[int], None] | None
+    ) -> None:
         """Admit that a file grows to this size. Raises OSError or TemporaryFileFailed."""
         before_bytes = self._sizes[serial]
         if size_bytes <= before_bytes:
@@ -71,8 +89,8 @@ class TemporaryFiles:
                 "the statement needs too much room on the disk: the temporary files of one "
                 f"database can have {TEMPORARY_BYTES_MAX >> 20} MiB. Add an index, or sort less"
             )
-        if grown_bytes // _CHECKED_BYTES != total_bytes // _CHECKED_BYTES:
-            self._require_room(size_bytes - before_bytes + _CHECKED_BYTES)
+        if require_room and grown_bytes // _CHECKED_BYTES != total_bytes // _CHECKED_BYTES:
+            require_room(size_bytes - before_bytes + _CHECKED_BYTES)
         self._sizes[serial] = size_bytes
 
     def forget(self, serial: int) -> None:
@@ -89,8 +107,15 @@ def _failure(error: OSError) -> TemporaryFileFailed:
 class _File:
     """A ``DiskFile`` that counts against the limits, and raises SQLite's errors."""
 
-    def __init__(self, owner: TemporaryFiles, serial: int, file: DiskFile) -> None:
+    def __init__(
+        self,
+        owner: TemporaryFiles,
+        serial: int,
+        file: DiskFile,
+        require_room: Callable[[int], None] | None,
+    ) -> None:
         self._owner, self._serial, self._file = owner, serial, file
+        self._require_room = require_room
 
     def pread(self, length: int, offset: int) -> bytes:
         try:
@@ -100,7 +125,7 @@ class _File:
 
     def pwrite(self, data: bytes, offset: int) -> None:
         try:
-            self._owner.grow(self._serial, offset + len(data))
+            self._owner.grow(self._serial, offset + len(data), self._require_room)
             self._file.pwrite(data, offset)
         except OSError as error:
             raise _failure(error) from error
@@ -125,6 +150,54 @@ class _File:
         self._file.close()
 
 
+class _Journal:
+    """A statement journal that needs no disk while it is short, so that a full disk can delete."""
+
+    def __init__(self, open_file: Callable[[], DiskFile]) -> None:
+        self._open_file = open_file
+        self._content = bytearray()
+        self._file: DiskFile | None = None  # has all of the content, once it exists
+
+    def pread(self, length: int, offset: int) -> bytes:
+        if self._file is not None:
+            return self._file.pread(length, offset)
+        return bytes(self._content[offset : offset + length])
+
+    def pwrite(self, data: bytes, offset: int) -> None:
+        if self._file is None and offset + len(data) > _JOURNAL_MEMORY_BYTES:
+            self._spill()
+        if self._file is not None:
+            self._file.pwrite(data, offset)
+        else:
+            self._content += bytes(max(0, offset - len(self._content)))
+            self._content[offset : offset + len(data)] = data
+
+    def _spill(self) -> None:
+        """Move the content to a file. After a failure SQLite can still roll back from memory."""
+        file = self._open_file()
+        try:
+            file.pwrite(bytes(self._content), 0)
+        except TemporaryFileFailed:
+            file.close()
+            raise
+        self._file, self._content = file, bytearray()
+
+    def truncate(self, length: int) -> None:
+        if self._file is not None:
+            self._file.truncate(length)
+        del self._content[length:]
+
+    def fdatasync(self) -> None:
+        """Do nothing: the journal does not outlive the process."""
+
+    def size(self) -> int:
+        return len(self._content) if self._file is None else self._file.size()
+
+    def close(self) -> None:
+        if self._file is not None:
+            self._file.close()
+
+
 class DatabaseVFS(NodeVFS):
     """A ``NodeVFS`` whose temporary files are ``temporary``'s, or else the operating system's."""
 
@@ -143,4 +216,4 @@ class DatabaseVFS(NodeVFS):
         if name is not None or self._temporary is None:
             return super().xOpen(name, flags)
         flags[1] = flags[0]
-        return self._temporary.create()
+        return self._temporary.create(is_journal=bool(flags[0] & apsw.SQLITE_OPEN_SUBJOURNAL))

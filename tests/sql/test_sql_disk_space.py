@@ -133,6 +133,26 @@ def test_a_deletion_lends_its_allowance_to_no_other_write(tmp_path: Path) -> Non
     with_table(tmp_path, scene)
 
 
+@pytest.mark.parametrize("count", [300, 3000])
+def test_statement_journals_roll_back_below_the_temporary_floor(count: int, tmp_path: Path) -> None:
+    """The shorter journal stays in memory, and the longer one moves to the disk."""
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await execute(leader, rows(count, 900))
+        await leave(leader, FLOORS.keys_bytes)
+        talk = Talk(leader)
+        await talk.begin()
+        delete = "DELETE FROM t WHERE rowid % 2"
+        for sql in ("SAVEPOINT s", delete, "ROLLBACK TO s", "DELETE FROM t WHERE rowid = 1"):
+            assert not (await talk.execute(sql)).HasField("error")
+        assert not (await talk.commit()).HasField("error")
+        assert (await query(leader, "SELECT count(*) FROM t"))[0] == [19 + count]
+        assert (await query(leader, "PRAGMA integrity_check"))[0] == ["ok"]
+
+    with_table(tmp_path, scene)
+
+
 def test_vacuum_works_without_free_space_and_deletions_are_paced(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, now_s = leader_of(cluster), asyncio.get_running_loop().time
