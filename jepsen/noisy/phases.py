@@ -41,6 +41,7 @@ class Attack:
     named_parameters: int = 0
     endless: bool = False
     unread: bool = False
+    must_succeed: bool = False  # at least once, when its phase runs alone
 
     def database_of(self, user: str) -> str:
         """Return the database on which ``user`` runs the statement."""
@@ -55,6 +56,11 @@ def _insert(rows: int | None, row_bytes: int) -> str:
     return f"{counter(rows)} INSERT INTO {TABLE} SELECT randomblob({row_bytes}) FROM c"
 
 
+def _overwrite(rows: int) -> str:
+    """Return a write of 100 kB rows that can be repeated without filling the disk."""
+    return f"{counter(rows)} REPLACE INTO {TABLE} (rowid, body) SELECT i, randomblob(100000) FROM c"
+
+
 _COUNT = f"{counter()} SELECT count(*) FROM c"
 _NAMES = ", ".join(f":p{number}" for number in range(NAMED_PARAMETERS))
 _FILL = Attack("insert 1 MB", _insert(10, 100_000), WRITERS, writes="fill")
@@ -67,6 +73,7 @@ ATTACKS: dict[str, Sequence[Attack]] = {
     "long-functions": [
         Attack("instr", f"SELECT instr({_text(4_000_000)}, {_text(2_000_000)} || 'b')"),
         Attack("replace", f"SELECT length(replace({_text(4_000_000)}, {_text(999_999)}||'b', ''))"),
+        Attack("trim", f"SELECT trim({_text(1_000_000)}, printf('%.*c', 100000, 'b') || 'a')"),
         Attack("like", f"SELECT {_text(4_000_000)} LIKE '%' || {_text(40_000)} || 'b'"),
     ],
     "sorts": [
@@ -87,6 +94,7 @@ ATTACKS: dict[str, Sequence[Attack]] = {
     ],
     "endless-writes": [
         Attack("endless insert", _insert(None, 1000), WRITERS, writes="grow", endless=True),
+        Attack("insert 600 MB", _insert(6000, 100_000), WRITERS, writes="oversize"),
         Attack(
             "insert of an endless count",
             f"INSERT INTO {TABLE} {_COUNT}",
@@ -120,13 +128,12 @@ ATTACKS: dict[str, Sequence[Attack]] = {
         ),
     ],
     "huge-transactions": [
-        Attack("insert 60 MB", _insert(600, 100_000), WRITERS, writes="bulk"),
-        Attack("insert 600 MB", _insert(6000, 100_000), WRITERS, writes="oversize"),
+        Attack("write 60 MB", _overwrite(600), WRITERS, writes="bulk", must_succeed=True),
         Attack(
-            "insert 12 MB with RETURNING",
-            f"{_insert(120, 100_000)} RETURNING body",
+            "write 12 MB with RETURNING",
+            f"{_overwrite(120)} RETURNING body",
             WRITERS,
-            writes="bulk",
+            writes="returning",
         ),
     ],
     "unread-results": [

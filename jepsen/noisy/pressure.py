@@ -71,7 +71,11 @@ def _statement_fault(attack: phases.Attack, tally: Tally) -> str | None:
 
 def _unfinished(phase: str, tallies: Mapping[str, Tally]) -> Iterator[str]:
     for attack in phases.attacks(phase):
-        if not any(tallies[f"{attack.name} over {way}"]["outcomes"] for way in attack.transports):
+        names = [f"{attack.name} over {transport}" for transport in attack.transports]
+        outcomes = {text for name in names for text in tallies[name]["outcomes"]}
+        if attack.must_succeed and OK not in outcomes:
+            yield f"{attack.name}: no request has succeeded"
+        elif not outcomes:
             yield f"{attack.name}: no request has succeeded or been refused"
 
 

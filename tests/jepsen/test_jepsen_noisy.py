@@ -120,6 +120,7 @@ def test_each_fault_of_a_server_is_a_violation(observed: dict[str, Any], kinds: 
         ("sorts", {"ConnectionRefusedError": 9}, 0.1, 500 * MB, False),
         ("huge-rows", {}, 2.0, 500 * MB, False),
         ("huge-rows", {"string or blob too big": 1}, 0.1, 500 * MB, True),
+        ("huge-transactions", {"database or disk is full": 1}, 2.0, 500 * MB, False),
         ("fill-by-inserts", {"ok": 90, "database or disk is full": 1}, 0.1, 70 * MB, True),
         ("fill-by-inserts", {"ok": 90}, 0.1, 70 * MB, False),
         ("fill-by-inserts", {"ok": 1, "database or disk is full": 1}, 0.1, 500 * MB, False),
