@@ -105,6 +105,10 @@ class EtcdClient:
             for name, (path, answer) in METHODS.items()
         }
 
+    def wait_connected(self, timeout_s: float) -> None:
+        """Connect now instead of at the first call; raises grpc.FutureTimeoutError."""
+        grpc.channel_ready_future(self._channel).result(timeout_s)
+
     def close(self) -> None:
         """End all calls and close the connection."""
         self._channel.close()

@@ -20,6 +20,7 @@ from jepsen.client import Login
 from jepsen.noisy import floods, phases
 from jepsen.noisy.accounts import GUEST, PASSWORD, READER, TIMEOUT_S, WRITERS, etcd_client
 from jepsen.noisy.child import messages, respond
+from jepsen.noisy.pressure import UNDELIVERED
 from jepsen.noisy.senders import SENDERS, Send, Target
 
 NICENESS = 5
@@ -51,7 +52,9 @@ class Lane:
         while True:
             self._sent_s = time.monotonic()
             outcome = send()
-            self._longest_s, self._sent_s = self.longest_s, None
+            if not UNDELIVERED.search(outcome):
+                self._longest_s = self.longest_s
+            self._sent_s = None
             self.outcomes[QUANTITY.sub("N", outcome)[:OUTCOME_CHARACTERS]] += 1
             time.sleep(PAUSE_S)
 

@@ -107,6 +107,7 @@ def login_floods(address: str) -> Iterator[tuple[str, Send]]:
 
 def _grpc_login(address: str, login: Login) -> Send:
     client = etcd_client(address)
+    client.wait_connected(TIMEOUT_S)
 
     def send() -> str:
         try:

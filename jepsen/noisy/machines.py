@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
 from jepsen.nodes.equipment import fill, free_bytes
 from jepsen.nodes.ledger import Ledger
@@ -69,6 +70,14 @@ class Machine:
                 min(self._usage.min_free_bytes, free_bytes(self.disk)),
             )
             return self._usage
+
+    def event_loop_times_s(self) -> tuple[float, float]:
+        """Return for how long the server's main thread has run, and has waited for a CPU."""
+        try:
+            running_ns, waiting_ns, _ = Path(f"/proc/{self.node.pid}/schedstat").read_text().split()
+        except (FileNotFoundError, ProcessLookupError):  # the server has exited
+            return 0.0, 0.0
+        return int(running_ns) / 1e9, int(waiting_ns) / 1e9
 
     def reset(self) -> None:
         """Start a new period."""

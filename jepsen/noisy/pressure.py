@@ -18,13 +18,13 @@ FINITE_PHASES = ("huge-rows", "many-parameters", "huge-transactions")
 """Their statements cost most when they return or commit, so each must be run to its end once."""
 MIN_LOGINS = 30
 FULL_BYTES = 64 * 1024
-DISK_FULL = re.compile(r"disk is full|no space|space exceeded", re.IGNORECASE)
+DISK_FULL = re.compile(r"disk is full|no space|no room|space exceeded", re.IGNORECASE)
 INVALID = re.compile(
     r"syntax error|no such (table|column|function|database)|bindings|HTTP 40[45]|UNIMPLEMENTED"
 )
 """Errors that mean that the attack itself is wrong."""
 DENIED = re.compile(r"permission denied|auth token|authentication failed|HTTP 40[13]")
-UNDELIVERED = re.compile(r"ConnectionRefused|failed to connect")
+UNDELIVERED = re.compile(r"ConnectionRefused|failed to connect|Connection timed out")
 
 Tally = Mapping[str, Any]
 

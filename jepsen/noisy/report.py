@@ -14,11 +14,12 @@ OVERALL = "all attacks"
 P99_AIM = 3.0
 SHOWN_VIOLATIONS = 3
 COLUMNS = (
-    "{:<18} {:>5} {:>8} {:>8} {:>6} {:>6} {:>6} {:>7} {:>8} {:>8} {:>6} {:>7} {:>7} {:>7} {:>6}"
+    "{:<17} {:>4} {:>7} {:>7} {:>5} {:>5} {:>6} {:>7} {:>7} {:>7} {:>6} "
+    "{:>7} {:>7} {:>7} {:>6} {:>6} {:>9}"
 )
 HEADINGS = (
     "phase,s,p50 ms,p99 ms,p50/q,p99/q,failed,NOSPACE,SQL p50,SQL p99,failed,"
-    "peak MB,free MB,recov s,lag ms"
+    "peak MB,free MB,recov s,lag ms,loop %,starved %"
 )
 
 
@@ -102,5 +103,7 @@ def _row(name: str, records: Sequence[Mapping[str, Any]], outcome: Mapping[str, 
         min(member["min_free_bytes"] for member in members) // 10**6,
         max(record["recovery_s"] for record in records),
         round(max(record["scheduler_lag_ms"] for record in records)),
+        max(record["loop_running_percent"] for record in records),
+        max(record["loop_starved_percent"] for record in records),
     ]
     return COLUMNS.format(*("-" if cell is None else cell for cell in cells))

@@ -59,6 +59,7 @@ def driver_sender(attack: Attack, target: Target) -> Send:
 def grpc_sender(attack: Attack, target: Target) -> Send:
     """Return a sender with a gRPC connection of its own."""
     client = etcd_client(target.address)
+    client.wait_connected(TIMEOUT_S)
     client.use_token(target.token)
     method, request = _grpc_request(attack.sql, *_shape(attack, target))
     response_type = getattr(sql, f"{method}Response")

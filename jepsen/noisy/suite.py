@@ -158,6 +158,7 @@ class Suite:
             attackers = self._start_attackers(phase, stack)
             self._announce("start", phase)
             began_s = time.monotonic()
+            loop_times_s = [machine.event_loop_times_s() for machine in self._machines]
             if phase == phases.QUIET:
                 time.sleep(2 * self._options.phase_s)
             else:
@@ -166,6 +167,7 @@ class Suite:
                 except ChildFailed as error:
                     record["missing"] = [str(error)]
             record["seconds"] = round(time.monotonic() - began_s, 1)
+            record |= self._event_loop_shares(loop_times_s, time.monotonic() - began_s)
             record["scheduler_lag_ms"] = self._announce("stop", phase)
         began_s = time.monotonic()
         for machine in self._machines:
@@ -179,6 +181,17 @@ class Suite:
             self._announce("recovered", phase)
             time.sleep(SETTLE_S)
         return record
+
+    def _event_loop_shares(
+        self, before: list[tuple[float, float]], seconds: float
+    ) -> dict[str, int]:
+        """Return the highest shares of a period in which an event loop ran or waited for a CPU."""
+        after = [machine.event_loop_times_s() for machine in self._machines]
+        pairs = list(zip(before, after, strict=True))
+        return {
+            name: round(100 * max(0.0, *(new[index] - old[index] for old, new in pairs)) / seconds)
+            for index, name in enumerate(("loop_running_percent", "loop_starved_percent"))
+        }
 
     def _start_attackers(self, phase: str, stack: ExitStack) -> list[Child]:
         """Start one process for the statements and one for each flood, so that none waits."""
