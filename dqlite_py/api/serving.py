@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 REQUEST_OVERHEAD_BYTES = 512 * 1024  # etcd behaviour: added to the request limit on receipt
 STREAM_QUEUE_BYTES = 16 * 1024  # thousands of watch streams may stand still at once
 MOST_CONNECTIONS = 256
+SQL_PATHS = ("/dqlite.v1.SQL/", "/db/", "/boot")
 TLS_HANDSHAKE_TIMEOUT_S = 10.0
 
 
@@ -64,7 +65,7 @@ class ClientServer:
         times = H2Times(
             ping_interval_s=settings.ping_interval_s, ping_timeout_s=settings.ping_timeout_s
         )
-        setting = H2Setting(service, web, calls.failed, h2, times)
+        setting = H2Setting(service, web, calls.failed, h2, times, SQL_PATHS)
         self._reuse_port = settings.reuse_port
         self._port = ClientPort(
             PortSetting(setting, ended, connections=connection_limits(open_files.allowed()))

@@ -36,6 +36,9 @@ if TYPE_CHECKING:
     from dqlite_py.http.h1 import Http1Protocol
 
 BACKLOG = 1024
+# libuv accepts one connection per descriptor and iteration. In a flood the loop is busy, and new
+# clients would wait behind a full accept queue, so each socket is watched through several.
+ACCEPTS_PER_ITERATION = 8
 TICK_S = 1.0
 CANCEL_S = 1.0  # for handlers to end that are told to
 LAST_BYTES_S = 0.2  # for clients to take what was sent when the server stops
@@ -150,9 +153,10 @@ class ClientPort:
             self._sockets[bind.path] = os.stat(bind.path).st_ino
             return [server]
         if bind.sockets:
+            copies = [one.dup() for one in bind.sockets for _ in range(ACCEPTS_PER_ITERATION - 1)]
             servers = [
                 await self.loop.create_server(arriving, sock=one, backlog=BACKLOG)
-                for one in bind.sockets
+                for one in (*bind.sockets, *copies)
             ]
         else:
             servers = [
@@ -392,6 +396,7 @@ class _Http1:
         web = within_budget(setting.web, setting.grpc.budget)
         self.protocol = Http1Protocol(web, port.h1, port.owner, setting.web_failed, secure, self)
         self.protocol.turns = port.connections.tenant_turns
+        self.protocol.tenant_paths = setting.tenant_paths
         asker = self.protocol.asker
         asker.on_tenant = partial(port.connections.assign, self, asker)
 

@@ -201,9 +201,9 @@ class Connections:
         return True
 
     def _evict_one(self, of_tenant: dict[ServedConnection, int]) -> None:
-        """Close a tenant's oldest idle connection, or else its newest one."""
+        """Close a tenant's oldest idle connection, or else its oldest one."""
         idle = (one for one in of_tenant if one.idle_since_s is not None)
-        victim = next(idle, None) or next(reversed(of_tenant))
+        victim = next(idle, None) or next(iter(of_tenant))
         self._uncount(victim)
         victim.abort(Ending.TENANT_EVICTED)
 
@@ -212,7 +212,13 @@ class Connections:
         address = self._open.get(connection)
         if address is None:
             return
+        unsent_bytes = self._unsent.get(connection, 0)
+        self._set_unsent(connection, 0)
+        if (before := self._tenant_of.get(connection)) is not None:
+            self._tenants.set(before, connection, 0)
+            self._of_address[address].tenants.set(before, connection, 0)
         self._tenant_of[connection] = tenant
+        self._set_unsent(connection, unsent_bytes)
         self._tenants.set(tenant, connection, 1)
         self._of_address[address].tenants.set(tenant, connection, 1)
         self.untaken.note(client, 0)

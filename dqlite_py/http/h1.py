@@ -24,7 +24,7 @@ from dqlite_py.http.web import (
     WebRequest,
 )
 from dqlite_py.http.whole_requests import WholeExchange, parsed
-from dqlite_py.loop.askers import ASKER, Client
+from dqlite_py.loop.askers import ASKER, UNIDENTIFIED, Client
 
 INTERNAL = 500
 REQUEST_TIMEOUT = 408
@@ -34,6 +34,8 @@ VERSION_NOT_SUPPORTED = 505
 REST_S = 0.05  # for a body that its client sends right behind the header
 PLAIN_TEXT = "text/plain; charset=utf-8"
 _REQUEST_COST_S = 0.00005  # charged to the tenants' share for reading one request
+_BULK_READ_BYTES = 32 * 1024  # after such a read, a tenant's upload waits for its next turn
+_BULK_READ_COST_S = 0.0005
 
 
 class TaskStarter(Protocol):
@@ -82,6 +84,7 @@ class Http1Protocol(asyncio.Protocol):
         self._connection = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.header_bytes)
         self.asker = Client()
         self.turns: TenantTurns | None = None  # set by a port that tenants share with others
+        self.tenant_paths: tuple[str, ...] = ()  # see ``H2Setting``
         self._wire: Wire
         self._certificate_name: str | None = None
         self._client = ""  # its address
@@ -131,6 +134,14 @@ class Http1Protocol(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Take bytes of the client."""
         self._wire.received(data)
+        tenant = self.asker.tenant
+        if len(data) >= _BULK_READ_BYTES and tenant is not None and self.turns is not None:
+            self._wire.throttle()
+            self.turns.defer(tenant, self._read_on)
+
+    def _read_on(self) -> float:
+        self._wire.unthrottle()
+        return _BULK_READ_COST_S
 
     def eof_received(self) -> bool:
         """Give an answer under way a moment: many a client just says that it asks no more."""
@@ -313,6 +324,8 @@ class Http1Protocol(asyncio.Protocol):
     async def _answer(self, exchange: Exchange | WholeExchange) -> bool:
         """Run the handler; return False when the answer had to be broken off."""
         path = exchange.request.path
+        if self.asker.tenant is None and path.startswith(self.tenant_paths):
+            self.asker.set_tenant(UNIDENTIFIED)
         try:
             await self._handler(exchange.request, exchange)
             if not exchange.status:
@@ -387,7 +400,7 @@ class Wire:
         self._ended = False  # the client sends no more
         self._lost = asyncio.Event()
         self._readable = asyncio.Event()
-        self._reading_paused = False
+        self._reading_paused = self._is_throttled = False
         self._writable = asyncio.Event()
         self._writable.set()
         self._is_full = False  # what the last one says, without a call
@@ -401,6 +414,24 @@ class Wire:
         if len(self._inbox) > self._limits.read_ahead_bytes and not self._reading_paused:
             self._reading_paused = True
             self._transport.pause_reading()
+
+    def throttle(self) -> None:
+        """Read nothing more until ``unthrottle``, even if the inbox is emptied."""
+        self._is_throttled = True
+        if not self._reading_paused:
+            self._reading_paused = True
+            self._transport.pause_reading()
+
+    def unthrottle(self) -> None:
+        """Undo ``throttle``."""
+        self._is_throttled = False
+        if len(self._inbox) <= self._limits.read_ahead_bytes:
+            self._resume_reading()
+
+    def _resume_reading(self) -> None:
+        if self._reading_paused and not (self._is_throttled or self._transport.is_closing()):
+            self._reading_paused = False
+            self._transport.resume_reading()
 
     def ended(self) -> None:
         """Note that the client sends no more."""
@@ -460,9 +491,8 @@ class Wire:
         del self._inbox[:size_bytes]
         if not self._ended and not self._inbox:
             self._readable.clear()
-        if self._reading_paused and not self._inbox and not self._transport.is_closing():
-            self._reading_paused = False
-            self._transport.resume_reading()
+        if self._reading_paused and not self._inbox:
+            self._resume_reading()
 
     async def write(self, data: bytes) -> None:
         """Send; return when there is room for more.

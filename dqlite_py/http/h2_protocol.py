@@ -20,7 +20,7 @@ from dqlite_py.http.h2.settings import H2Limits
 from dqlite_py.http.h2_web import H2WebCall
 from dqlite_py.http.owner import TaskOwner
 from dqlite_py.http.web import Patience, WebHandler
-from dqlite_py.loop.askers import ASKER, Client
+from dqlite_py.loop.askers import ASKER, UNIDENTIFIED, Client
 from dqlite_py.records import dataclass
 
 LEAVING_PING = b"leaving!"
@@ -57,6 +57,7 @@ class H2Setting:
     web_failed: Callable[[str, BaseException], None]
     limits: H2Limits = field(default_factory=H2Limits)
     times: H2Times = field(default_factory=H2Times)
+    tenant_paths: tuple[str, ...] = ()  # prefixes; such a request makes its connection a tenant's
 
 
 class H2Protocol(asyncio.Protocol):
@@ -139,6 +140,9 @@ class H2Protocol(asyncio.Protocol):
         turns = self._tenant_turns
         if turns.is_spent:
             self._unread = data
+            if len(data) > TURN_BYTES:
+                turns.backlogged.add(self)
+                self._pause_reading()
             turns.defer(tenant, partial(self._take_tenant_turn, tenant))
             return
         began_s = perf_counter()
@@ -151,11 +155,14 @@ class H2Protocol(asyncio.Protocol):
         """Take one turn and queue for the next if input remains; return the seconds it took."""
         began_s, turns = perf_counter(), self._tenant_turns
         self._turn_bytes = TENANT_BYTES if turns.is_contended(self.loop.time()) else TURN_BYTES
+        turns.backlogged.discard(self)
         if self.take_turn():
             self._pause_reading()
             if self.suspect:
                 self._connections.turns.wait(self)
             else:
+                if len(self._unread) > TURN_BYTES:
+                    turns.backlogged.add(self)
                 turns.defer(tenant, partial(self._take_tenant_turn, tenant))
         return perf_counter() - began_s
 
@@ -316,6 +323,8 @@ class H2Protocol(asyncio.Protocol):
         head, setting = stream.head, self._setting
         call_head: CallHead | None = head.read_as
         if call_head is None:
+            if head.path.decode("latin-1").startswith(setting.tenant_paths):
+                self.asker.set_tenant(UNIDENTIFIED)
             if not is_grpc(head):
                 self._begin_web(stream)
                 return

@@ -16,6 +16,7 @@ C = TypeVar("C")
 CONTENDED_BUDGET_S: Final = 0.00025
 UNCONTENDED_BUDGET_S: Final = 0.002
 CONTENDED_FOR_S: Final = 1.0  # after the last request on another connection
+MAX_BACKLOGGED: Final = 64  # connections; each holds what one read has brought, up to 256 KiB
 
 
 class TenantTurns(LoopShare):
@@ -24,10 +25,15 @@ class TenantTurns(LoopShare):
     def __init__(self) -> None:
         super().__init__(UNCONTENDED_BUDGET_S)
         self.other_request_s = -CONTENDED_FOR_S  # when the last one arrived, by the loop's clock
+        self.backlogged: set[object] = set()  # connections with much input that waits for a turn
 
     def is_contended(self, now_s: float) -> bool:
-        """Tell whether other clients are active, and set the budget accordingly."""
-        contended = now_s - self.other_request_s < CONTENDED_FOR_S
+        """Tell whether other clients are active, and set the budget accordingly.
+
+        Input that waits is memory, so a large backlog is worked off with the larger budget.
+        """
+        are_others_active = now_s - self.other_request_s < CONTENDED_FOR_S
+        contended = are_others_active and len(self.backlogged) <= MAX_BACKLOGGED
         self.budget_s = CONTENDED_BUDGET_S if contended else UNCONTENDED_BUDGET_S
         return contended
 

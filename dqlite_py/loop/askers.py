@@ -13,6 +13,9 @@ Set by the HTTP server before it hands a request on; tasks inherit it. Whoever s
 scarce gives each asker a turn, so that one connection can not take it all.
 """
 
+UNIDENTIFIED = "unidentified"
+"""The tenant of a connection whose first SQL request has begun, but has no known user yet."""
+
 
 class Checks:
     """The asker of what is read to find out whether a client's requests may be served."""
@@ -35,11 +38,11 @@ class Client:
         self._held_back: list[Callable[[], None]] = []
 
     def set_tenant(self, tenant: str) -> None:
-        """Assign the connection to a tenant for the rest of its life."""
-        self.tenant = tenant
-        callback, self.on_tenant = self.on_tenant, None
-        if callback is not None:
-            callback(tenant)
+        """Assign the connection to a tenant for the rest of its life, unless it has one."""
+        if self.tenant in (None, UNIDENTIFIED) and tenant != self.tenant:
+            self.tenant = tenant
+            if self.on_tenant is not None:
+                self.on_tenant(tenant)
 
     def when_caught_up(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` once when the client has taken enough, or is gone."""

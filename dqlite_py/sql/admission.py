@@ -11,7 +11,7 @@ from typing import Final
 
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import TooManyRequests
-from dqlite_py.loop.askers import ASKER, Client
+from dqlite_py.loop.askers import ASKER, UNIDENTIFIED, Client
 from dqlite_py.loop.share import LoopShare
 from dqlite_py.loop.tenants import FairQuota, Tenant
 
@@ -24,6 +24,7 @@ BUFFERED_ROWS_BYTES = 16 << 20  # beyond it, rows wait for their clients in file
 UNSPOOLED_ROWS_BYTES = 16 << 20  # large chunks that were read back from these files
 SMALL_RESULT_BYTES: Final = 16 << 10  # covered by the overhead of its request
 MAX_FEEDS = 4096
+_UNASSIGNED: Final = (None, UNIDENTIFIED)
 STREAMS_BUDGET_S: Final = 0.0005  # of each iteration of the loop, for sending rows and changes
 
 
@@ -35,7 +36,7 @@ def tenant_of(caller: Caller | None, database: str) -> Tenant:
 def mark_connection(caller: Caller | None, database: str) -> None:
     """Record that the current client connection carries SQL, so that it yields to etcd clients."""
     client = ASKER.get()
-    if isinstance(client, Client) and client.tenant is None:
+    if isinstance(client, Client) and client.tenant in _UNASSIGNED:
         client.set_tenant(tenant_of(caller, database).name)
 
 

@@ -8,7 +8,7 @@ from contextvars import copy_context
 from dqlite_py.http.budget import Budget
 from dqlite_py.http.connections import ConnectionLimits, Connections, Ending
 from dqlite_py.http.h2_protocol import H2Protocol
-from dqlite_py.loop.askers import ASKER, Client
+from dqlite_py.loop.askers import ASKER, UNIDENTIFIED, Client
 from tests.http.test_h2_fair_turns import Site, acks
 from tests.kit import raw_h2 as h2
 from tests.kit.loop import run_virtual
@@ -46,6 +46,15 @@ def test_tenants_make_room_when_the_server_is_full() -> None:
     flood[3].idle_since_s = 1.0
     assert Busy(connections).ending is None
     assert [one for one in flood if one.ending is Ending.TENANT_EVICTED] == [flood[3]]
+
+
+def test_a_connection_counts_for_its_user_once_that_is_known() -> None:
+    connections = Connections(ConnectionLimits(connections_of_address=4), print)
+    bob = Busy(connections, UNIDENTIFIED)
+    connections.assign(bob, bob.client, "bob")
+    flood = [Busy(connections, UNIDENTIFIED) for _ in range(20)]
+    assert bob.ending is None
+    assert [one for one in flood if one.ending is None] == flood[-3:]
 
 
 def test_unread_results_of_a_tenant_affect_no_other_client() -> None:
