@@ -42,6 +42,10 @@ and snapshots with notes. 6: some members are witnesses, which have no databases
 report their free disk space."""
 
 CLOCKS_VERSION = 7
+
+CANCEL_METHOD = "call.cancel"
+"""Cancels the bulk call whose id is the payload. It has call id 0, so its caller ignores the
+failure with which an older version responds."""
 SPACE_VERSION = 7
 
 

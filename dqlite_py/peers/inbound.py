@@ -11,6 +11,7 @@ from typing import Any
 
 from dqlite_py.errors import AuthenticationFailed, DqliteError, Fatal, PeerFailed, TooManyRequests
 from dqlite_py.peers.contract import (
+    CANCEL_METHOD,
     CLOCKS_VERSION,
     Introduction,
     PeerHandler,
@@ -82,6 +83,7 @@ class InboundConnection:
         self._queue.attach(stream)
         self._frames = FrameCutter(limits.frame_bytes)
         self._calls = 0
+        self._bulk_tasks: dict[int, asyncio.Task[None]] = {}  # by call id, while they run
         self._silent_rounds = 0
         self._rounds_unanswered = 0  # since the dialer last had a frame from here
         self._live = True
@@ -147,6 +149,10 @@ class InboundConnection:
 
     # --- calls --------------------------------------------------------------------------------
     def _serve_call(self, call_id: int, method: str, payload: bytes) -> None:
+        if method == CANCEL_METHOD:
+            if (task := self._bulk_tasks.get(int.from_bytes(payload, "big"))) is not None:
+                asyncio.get_running_loop().call_soon(task.cancel)  # by then it has started
+            return
         if self._calls >= self._limits.calls_in_flight or self._queue.refuses_call(method):
             self._put(encode_failure(call_id, TooManyRequests()))
             return
@@ -163,7 +169,9 @@ class InboundConnection:
         if isinstance(answer, asyncio.Future):
             answer.add_done_callback(partial(self._settled, call_id))
         else:
-            self._spawn(self._finish(call_id, answer))
+            task = self._spawn(self._finish(call_id, answer))
+            if method.startswith(self._limits.bulk_methods):
+                self._bulk_tasks[call_id] = task
 
     def _settled(self, call_id: int, answer: asyncio.Future[bytes]) -> None:
         self._calls -= 1
@@ -183,6 +191,7 @@ class InboundConnection:
             self._reply(call_id, payload)
         finally:
             self._calls -= 1
+            self._bulk_tasks.pop(call_id, None)
 
     def _reply(self, call_id: int, payload: bytes) -> None:
         if len(payload) + _REPLY_OVERHEAD_BYTES > self._limits.frame_bytes:

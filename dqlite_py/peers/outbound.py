@@ -17,6 +17,7 @@ from dqlite_py.errors import (
     TooManyRequests,
 )
 from dqlite_py.peers.contract import (
+    CANCEL_METHOD,
     CLOCKS_VERSION,
     Introduction,
     PeerHandler,
@@ -271,6 +272,12 @@ class OutboundPeer:
     def forget(self, call: PendingCall) -> None:
         """Drop a call nobody waits for any more."""
         self._calls.forget(call)
+
+    def cancel(self, call: PendingCall, method: str) -> None:
+        """Ask the peer to stop a bulk call, which could otherwise run for minutes; best effort."""
+        if call.sent and self._stream is not None and method.startswith(self._limits.bulk_methods):
+            call_id = call.call_id.to_bytes(8, "big")
+            self._queue.put(encode_frame([FrameKind.CALL.value, 0, CANCEL_METHOD, call_id]))
 
     async def run(self) -> None:
         """Keep the connection up until cancelled; then fail what is under way."""

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
-from dqlite_py.errors import PeerUnreachable
+from dqlite_py.errors import PeerUnreachable, RequestTimeout
 from dqlite_py.peers.contract import (
     Introduction,
     PeerHandler,
@@ -218,6 +218,9 @@ class PeerTransport:
         pending = peer.open_call(method, payload, timeout_s)
         try:
             return await pending.future
+        except (asyncio.CancelledError, RequestTimeout):
+            peer.cancel(pending, method)
+            raise
         finally:
             peer.forget(pending)
 

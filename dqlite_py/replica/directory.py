@@ -51,6 +51,7 @@ from dqlite_py.vfs.genesis import genesis_image
 T = TypeVar("T")
 NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 _RETRY_S = 0.002
+_DROP_GRACE_S = 0.5
 # Separate calls, because a leader of an older version would fail on an additional field.
 _CREATE_ENFORCING: Final = "database.create.foreign_keys"
 _DROP_UNWRITTEN: Final = "database.drop.unwritten"
@@ -150,6 +151,8 @@ class Directory:
         # Not the replica's own file thread, on which checkpoints and snapshots depend.
         self._spool_files = FileWorker(workers.serial("sql-files"), EXPORT_DIRECTORY)
         self._one_at_a_time = asyncio.Lock()
+        # Called with the name of a database that is about to be dropped, to end its statements.
+        self.interrupt_writes: Callable[[str], None] | None = None
         self._proposed = (0, 0)  # term and index of the last one
         router.register("database.create", self._serve_create)
         router.register("database.drop", self._serve_drop)
@@ -248,7 +251,7 @@ class Directory:
             try:
                 pipeline = self._leadership.pipeline_of(hosted)
                 if pipeline is not None:
-                    await pipeline.drained()
+                    await self._drain(pipeline, hosted.record.name, interrupts=not if_unwritten)
                 if self._leadership.pipeline_of(hosted) is not pipeline:
                     raise NotLeader  # its file is being replaced, and the gate with it
                 if if_unwritten and hosted.newest_frames > hosted.record.creation_index:
@@ -260,6 +263,15 @@ class Directory:
                     open_gate()
                 else:  # whoever asked may have given up waiting
                     self._tasks.spawn(self._open_behind(*self._proposed, open_gate))
+
+    async def _drain(self, pipeline: Pipeline, name: str, *, interrupts: bool) -> None:
+        """Wait for the batches under way; interrupt them if they take more than a moment."""
+        drained = pipeline.drained()
+        if interrupts and self.interrupt_writes is not None and not drained.done():
+            await asyncio.wait([drained], timeout=_DROP_GRACE_S)
+            if not drained.done():
+                self.interrupt_writes(name)
+        await drained
 
     async def _open_behind(self, term: int, index: int, open_gate: Callable[[], None]) -> None:
         """Open the gate once the entry at ``index`` is applied, or ``term`` is over.

@@ -311,6 +311,8 @@ class HostedDatabase:
         Only where memory does not follow the tables, and while no checkpoint runs.
         """
         wanted, self._wanted = self._wanted or bool(self.speculation), False
+        # Behind a user's statement this would hold up the checkpoints of all databases.
+        wanted = wanted or self.batch_number > self.finished_number or self.db.held
         if not (wanted or self.machine.remembers or self.db.dormant or self._rolling):
             await self.writer.run(self.db.rest)
 

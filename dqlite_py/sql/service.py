@@ -102,7 +102,7 @@ class SqlService:
         self._timeout_s = request_timeout_s
         self._limits = limits or SqlLimits()
         # On the leader, by database and key; one that is sent again runs behind the first.
-        self._running: dict[tuple[str, str], list[Work]] = {}
+        self._running: dict[tuple[str, str], dict[Work, None]] = {}
         self._pause = pause
         self.admission = Admission()
         self._shares = WriterShares(now_s, request_timeout_s)
@@ -118,6 +118,7 @@ class SqlService:
             new_id=new_id,
             request_timeout_s=request_timeout_s,
         )
+        replica.databases.interrupt_writes = self._interrupt_all
         replica.register_call(EXECUTE, self._serve_execute)
         replica.register_call(EXECUTE + AS_CONNECTION, self._serve_execute)
         replica.register_call(INTERRUPT, self._serve_interrupt)
@@ -208,8 +209,7 @@ class SqlService:
         asked = Asked(request, work, sees_rows, self._kept_bytes(request.statements), user=user)
         asked.memory = memory = self.admission.memory_for_write(tenant)
         named = database, request.idempotency_key
-        if named[1]:
-            self._running.setdefault(named, []).append(work)
+        self._running.setdefault(named, {})[work] = None
         grant = write_grant(self._book, caller, database, partial(setattr, work, "stopped", True))
         submit: Submit = partial(self._replica.databases.submit, database, size_bytes=size_bytes)
         if tenant.user:
@@ -229,10 +229,9 @@ class SqlService:
             grant.close()
             memory.close()
             work.stopped = True  # whoever asked may have given up
-            if named[1]:
-                self._running[named].remove(work)
-                if not self._running[named]:
-                    del self._running[named]
+            del self._running[named][work]
+            if not self._running[named]:
+                del self._running[named]
         response: pb.ExecuteResponse = outcome.response
         return response
 
@@ -271,10 +270,17 @@ class SqlService:
     async def _serve_interrupt(self, payload: bytes) -> bytes:
         caller, name, key = msgpack.unpackb(payload)
         require_write(await self._book.known(), packed_caller(caller), name)
-        if running := self._running.get((name, key)):
-            running[0].stopped = True
+        if key and (running := self._running.get((name, key))):
+            next(iter(running)).stopped = True
         self._transactions.interrupt(name, key)
         return b""
+
+    def _interrupt_all(self, name: str) -> None:
+        """End every write request of a database that is being dropped."""
+        for (database, _), running in self._running.items():
+            if database == name:
+                for work in running:
+                    work.stopped = True
 
     def conversation(self) -> Conversation:
         """Return a new client's way to an interactive transaction."""

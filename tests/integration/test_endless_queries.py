@@ -83,3 +83,13 @@ def test_a_snapshot_is_made_beside_endless_queries_and_writes(member: ServerProc
     with repeating(member, jobs[0], *jobs), grpc.insecure_channel(member.address.client) as channel:
         chunks = channel.unary_stream("/dqlite.v1.Admin/Snapshot")(b"", timeout=25)
         assert sum(map(len, chunks)) > 0
+
+
+@pytest.mark.long
+def test_an_endless_write_blocks_neither_checkpoints_nor_a_drop(member: ServerProcess) -> None:
+    create(member, "noisy")
+    with repeating(member, lambda c: c.execute("noisy", "INSERT INTO t " + ENDLESS)) as client:
+        for number in range(70):  # several rounds of checkpoints
+            member.client.put(b"key%d" % number, os.urandom(1 << 20))
+        client.call("DropDatabase", pb.DropDatabaseRequest(name="noisy"))
+        assert not client.call("ListDatabases", pb.ListDatabasesRequest()).databases

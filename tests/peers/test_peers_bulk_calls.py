@@ -29,3 +29,27 @@ def test_only_bulk_calls_are_refused_while_much_is_unsent(
             assert await one.transport.call(2, "sql.execute", b"", 1) == bytes(response_bytes)
 
     run_virtual(main)
+
+
+@pytest.mark.parametrize(("method", "is_cancelled"), [("sql.execute", True), ("other", False)])
+def test_a_bulk_call_that_is_given_up_is_cancelled(method: str, is_cancelled: bool) -> None:
+    async def main() -> None:
+        _, one, two = pair()
+        finished: list[bytes] = []
+
+        async def serve(payload: bytes) -> bytes:
+            await asyncio.sleep(2)
+            finished.append(payload)
+            return payload
+
+        two.handler.answer = lambda _from, _method, payload: serve(payload)
+        async with running(one, two):
+            await one.until_connected()
+            call = asyncio.ensure_future(one.transport.call(2, method, b"gone", 10))
+            await asyncio.sleep(0)
+            call.cancel()
+            assert await one.transport.call(2, method, b"stays", 10) == b"stays"
+            await asyncio.sleep(1)
+            assert sorted(finished) == ([b"stays"] if is_cancelled else [b"gone", b"stays"])
+
+    run_virtual(main)

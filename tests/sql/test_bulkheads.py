@@ -18,6 +18,7 @@ from dqlite_py.loop.aside import Aside
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import admission, short, writer_shares
+from dqlite_py.sqlite import uncommitted
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenes import isolate, leader_of, others_than, put, put_many, slow_down
 from tests.kit.sql_cluster import NAME, SqlReplica, Talk, answer_to, execute, query, statement
@@ -220,6 +221,30 @@ def test_transactions_of_users_alternate(tmp_path: Path) -> None:
 
         await asyncio.gather(*map(transact, [*[ANN] * 20, BOB]))
         assert order.index(BOB) <= 2
+
+    play_sql(tmp_path, scene)
+
+
+def test_open_transactions_share_one_bound_on_their_pages(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(uncommitted, "MAX_BYTES", 300_000)
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = sql_leader(cluster)
+        talks = {name: Talk(leader) for name in ("x", "y", "z")}
+        for name, talk in talks.items():
+            await leader.replica.databases.create(name)
+            await talk.begin(database=name)
+            await talk.execute("CREATE TABLE t AS SELECT zeroblob(3000000) AS a")
+        assert 0 < sum(one.db.wal_bytes for one in leader.parts.databases.hosted[2:]) < 600_000
+        for name, talk in talks.items():
+            assert not (await talk.commit()).HasField("error")
+            sql = statement("SELECT a = zeroblob(3000000) FROM t")
+            for member in cluster.members:
+                assert isinstance(member, SqlReplica)
+                rows, _ = await answer_to(member, pb.QueryRequest(database=name, statement=sql))
+                assert rows == [1]
 
     play_sql(tmp_path, scene)
 
