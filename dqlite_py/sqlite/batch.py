@@ -123,8 +123,7 @@ class BatchRunner:
                 if not done:
                     self._undo(frames)
                     restore(start)
-                if self.budget is not None:
-                    uncommitted.forget(self._wal)
+                uncommitted.forget(self._wal)
             if done:
                 return results
 

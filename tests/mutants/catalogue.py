@@ -8,6 +8,7 @@ from tests.mutants import (
     authentication,
     backup_recovery,
     backup_storage,
+    bulkheads,
     commit_time,
     concurrency,
     database,
@@ -43,4 +44,5 @@ CATALOGUE: Final[tuple[Mutant, ...]] = (
     *sql_caches.MUTANTS,
     *authentication.MUTANTS,
     *concurrency.MUTANTS,
+    *bulkheads.MUTANTS,
 )
