@@ -91,7 +91,7 @@ def opener_with_reserve(
                     if not release():
                         raise
 
-        file.xWrite = retrying_write  # type: ignore[method-assign,assignment]
+        file.xWrite = retrying_write  # type: ignore[method-assign]
         return file
 
     return open_file

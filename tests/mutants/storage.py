@@ -296,7 +296,7 @@ MUTANTS: Final = (
     Mutant(
         name="spooled-rows-sent-unverified",
         within="Spool.read",
-        old="crc32(data) != expected",
+        old="checksum != expected",
         new="False",
         slip="a temporary file is not damaged",
         breaks="every byte that is served or saved was verified",

@@ -302,6 +302,29 @@ def test_a_witness_with_a_full_disk_votes_and_stores_entries(tmp_path: Path) -> 
 
 
 # --- a failure at every operation ---------------------------------------------------------------
+class _Shortage:
+    """A disk fault: ``count`` operations lack space, after the ``first`` have succeeded."""
+
+    def __init__(self, first: int, count: int) -> None:
+        self._failing = range(first, first + count)
+        self.operations = 0
+
+    def __call__(self, operation: str, _path: str) -> OSError | None:
+        if operation in READING:
+            return None
+        self.operations += 1
+        return no_space() if self.operations - 1 in self._failing else None
+
+
+class _WithoutReserve(ReservingCluster):
+    """A reserve would hide most of the failures."""
+
+    def make_member(self, number: int) -> SimReplica:
+        member: Any = super().make_member(number)
+        member.reserve_bytes = 0
+        return member
+
+
 async def _acknowledged(work: Any) -> bool:
     outcome = await outcome_of(work)
     if isinstance(outcome, Exception) and (
@@ -345,18 +368,11 @@ async def _do_everything(cluster: Any, victim: Any) -> set[bytes]:
 
 def _fail_at(folder: Path, size: int, first: int, count: int) -> int:
     """Let ``count`` operations lack space, from number ``first`` on; return how many there were."""
-    operations = 0
-
-    def fault(operation: str, _path: str) -> OSError | None:
-        nonlocal operations
-        if operation in READING:
-            return None
-        operations += 1
-        return no_space() if first < operations <= first + count else None
+    shortage = _Shortage(first, count)
 
     async def scene(cluster: Any) -> None:
         victim = leader_of(cluster)
-        victim.disk.fault = fault
+        victim.disk.fault = shortage
         keys = await _do_everything(cluster, victim)
         victim.disk.fault = None
         victim.disk.evict()
@@ -368,16 +384,10 @@ def _fail_at(folder: Path, size: int, first: int, count: int) -> int:
         assert {key for key in keys if await get(victim, key) is None} == set()
         _assert_all_run(cluster)
 
-    class WithoutReserve(ReservingCluster):  # which would hide most of the failures
-        def make_member(self, number: int) -> SimReplica:
-            member: Any = super().make_member(number)
-            member.reserve_bytes = 0
-            return member
-
     folder.mkdir()
     limits = replace(_IN_PARTS, catch_up_entries=0, page_size=4096)
-    play(folder, scene, size=size, kind=WithoutReserve, limits=limits)
-    return operations
+    play(folder, scene, size=size, kind=_WithoutReserve, limits=limits)
+    return shortage.operations
 
 
 @pytest.mark.parametrize(
@@ -397,3 +407,29 @@ def test_any_operation_may_lack_space(tmp_path: Path, size: int, step: int, coun
     for first in range(0, total, step):
         print(f"operation {first} of {total}")
         _fail_at(tmp_path / str(first), size, first, count)
+
+
+@pytest.mark.parametrize("step", [11, pytest.param(1, marks=pytest.mark.long)])
+def test_any_operation_of_a_repair_may_lack_space(tmp_path: Path, step: int) -> None:
+    async def scene(cluster: Any) -> None:
+        leader = leader_of(cluster)
+        damaged = others_than(cluster, leader)[0]
+        damaged.rots = True
+        await put_many(leader, "k", 10)
+        await asyncio.sleep(1.0)
+        for first in range(0, 60, step):
+            await damaged.replica.checkpoint()
+            healed = damaged.parts.counters.healed_databases
+            damaged.disk.flip(damaged.primary.db.path, 3000)
+            damaged.disk.fault = shortage = _Shortage(first, 1)
+            await damaged.parts.page_checks.round()
+            await cluster.wait_for(
+                lambda n=healed: damaged.parts.counters.healed_databases > n, "another file"
+            )
+            damaged.disk.fault = None
+            await damaged.crash()
+            await assert_identical(cluster)
+            _assert_all_run(cluster)
+        assert 20 < shortage.operations <= first  # the last attempt was past the end of a repair
+
+    play(tmp_path, scene, kind=_WithoutReserve)
