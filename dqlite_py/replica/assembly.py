@@ -365,9 +365,17 @@ class Parts:
     def _disk_space(self) -> None:
         """The exchange of free-space reports."""
         self.space = SpaceMonitor(
-            *(self.raw, self.history, self.transport, self.ledger, self.measure_space),
-            *(self.checkpointer, self.settings.limits.catch_up_bytes),
-            *(self.world.clock, self.tasks, self.settings.warn, self.settings.report),
+            self.raw,
+            self.history,
+            self.transport,
+            self.ledger,
+            self.measure_space,
+            self.checkpointer,
+            self.settings.limits.catch_up_bytes,
+            self.world.clock,
+            self.tasks,
+            self.settings.warn,
+            self.settings.report,
         )
 
     def measure_space(self) -> SpaceReport:

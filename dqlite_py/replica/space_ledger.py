@@ -95,7 +95,8 @@ class SpaceLedger:
 
     def settle(self, reports: Iterable[tuple[Member, SpaceReport]]) -> None:
         """Replace the accounts. A member without a report limits no write."""
-        accounts, charges = [], self._charges
+        accounts: list[_Account] = []
+        charges = self._charges
         for member, report in sorted(reports, key=lambda pair: pair[1].applied_index):
             while charges and charges[0][0] <= report.applied_index:
                 charges.popleft()
