@@ -14,6 +14,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.etcd_client import Refused
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.sql_client import SqlClient
+from tests.kit.sql_cluster import statement
 
 pytestmark = pytest.mark.process
 
@@ -74,22 +75,26 @@ def test_keys_and_other_databases_are_served_beside_endless_queries(member: Serv
 
 
 @pytest.mark.long
-def test_a_snapshot_is_made_beside_endless_queries_and_writes(member: ServerProcess) -> None:
+def test_a_snapshot_is_made_beside_an_endless_stream_of_rows(member: ServerProcess) -> None:
     create(member, "noisy")
-    jobs = [
-        lambda c: c.query("noisy", ENDLESS),
-        lambda c: c.execute("noisy", "INSERT INTO t VALUES(1)"),
-    ]
-    with repeating(member, jobs[0], *jobs), grpc.insecure_channel(member.address.client) as channel:
-        chunks = channel.unary_stream("/dqlite.v1.Admin/Snapshot")(b"", timeout=25)
-        assert sum(map(len, chunks)) > 0
+    rows = statement(NUMBERS + "SELECT i FROM c WHERE i % 1000000 = 1")
+    request = pb.QueryRequest(database="noisy", statement=rows).SerializeToString()
+    with repeating(member) as client, grpc.insecure_channel(member.address.client) as channel:
+        stream = channel.unary_stream("/dqlite.v1.SQL/Query")(request)
+        next(stream)
+        client.execute("noisy", "INSERT INTO t VALUES(1)")  # behind the stream's snapshot
+        chunks = channel.unary_stream("/dqlite.v1.Admin/Snapshot")(b"", timeout=30)
+        assert sum(map(len, chunks)) > 1000
+        assert "read again" in pb.QueryResponse.FromString(list(stream)[-1]).error.message
 
 
 @pytest.mark.long
-def test_an_endless_write_blocks_neither_checkpoints_nor_a_drop(member: ServerProcess) -> None:
+def test_a_drop_interrupts_an_endless_write(member: ServerProcess) -> None:
     create(member, "noisy")
-    with repeating(member, lambda c: c.execute("noisy", "INSERT INTO t " + ENDLESS)) as client:
-        for number in range(70):  # several rounds of checkpoints
-            member.client.put(b"key%d" % number, os.urandom(1 << 20))
-        client.call("DropDatabase", pb.DropDatabaseRequest(name="noisy"))
-        assert not client.call("ListDatabases", pb.ListDatabasesRequest()).databases
+    endless = statement("INSERT INTO t " + ENDLESS)
+    request = pb.ExecuteRequest(database="noisy", statements=[endless]).SerializeToString()
+    with grpc.insecure_channel(member.address.client) as channel:
+        write = channel.unary_unary("/dqlite.v1.SQL/Execute").future(request)
+        with repeating(member) as client:
+            client.call("DropDatabase", pb.DropDatabaseRequest(name="noisy"))
+        assert pb.ExecuteResponse.FromString(write.result(10)).error.message == "interrupted"

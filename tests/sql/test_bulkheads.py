@@ -110,6 +110,22 @@ def test_keys_are_written_while_sql_has_filled_the_wal_of_every_member(tmp_path:
     play_sql(tmp_path, scene)
 
 
+def test_a_long_sql_write_does_not_hold_up_the_checkpoints_of_keys(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = sql_leader(cluster)
+        undo = slow_down(leader, f"{NAME}-writer", 30.0)
+        long_write = write(leader, "INSERT INTO t(b) VALUES(1)")
+        await asyncio.sleep(0.1)
+        async with asyncio.timeout(5):
+            for _ in range(4):
+                await put(leader, b"key")
+                await leader.parts.checkpointer.now()
+        undo()
+        assert not (await long_write).HasField("error")
+
+    play_sql(tmp_path, scene)
+
+
 def test_a_flood_of_requests_is_refused_and_leaves_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
