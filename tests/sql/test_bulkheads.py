@@ -113,6 +113,7 @@ def test_keys_are_written_while_sql_has_filled_the_wal_of_every_member(tmp_path:
 def test_a_long_sql_write_does_not_hold_up_the_checkpoints_of_keys(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
+        await leader.parts.checkpointer.now()  # so the database counts as idle
         undo = slow_down(leader, f"{NAME}-writer", 30.0)
         long_write = write(leader, "INSERT INTO t(b) VALUES(1)")
         await asyncio.sleep(0.1)
