@@ -41,9 +41,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="space-lends-deletions-allowance",
-        within="SqlIntent.only_deletes",
-        old="self._has_added or self._may_add",
-        new="self._may_add",
+        within="SqlIntent.starts",
+        old="self._has_added |= self._may_add",
+        new="",
         slip="the running statement seems to be the one that writes",
         breaks="only deletions may use the space of the keys",
         chosen_from="design",
