@@ -15,13 +15,21 @@ from functools import lru_cache, wraps
 from hashlib import new as new_hash
 from math import sqrt, tan
 from operator import and_, or_, xor
+from sys import getsizeof
 from typing import Any, Final, Protocol
+from weakref import WeakKeyDictionary
 
 import apsw
 
+from dqlite_py.sqlite.supervisor import SUPERVISOR
+
 TEXT_BYTES_MAX: Final = 1 << 20  # nothing interrupts a search; other threads go on
 _PATTERN_MEMORY_BYTES: Final = 1 << 20
-_PATTERNS_MAX: Final = 64  # that are kept compiled
+_PATTERNS_MAX: Final = 16  # that are kept compiled
+_PATTERN_BYTES_MAX: Final = 64 << 10
+_SEARCH_STEPS_MAX: Final = 1 << 30  # RE2 may run each of its instructions for each byte
+_UNCOUNTED_BYTES: Final = 4096  # of a value that an aggregate holds
+_WIDEST_CHARACTER_BYTES: Final = 4
 _MICROSECOND: Final = timedelta(microseconds=1)
 _FIXED_ZONE: Final = re.compile(r"(.*)([+-])(\d\d):?(\d\d)?")
 
@@ -202,6 +210,9 @@ def _compiled(pattern: bytes) -> Any:
         raise ValueError(
             "the server needs the package google-re2 for it: pip install google-re2"
         ) from None
+    if len(pattern) > _PATTERN_BYTES_MAX:
+        raise ValueError(f"a pattern can have {_PATTERN_BYTES_MAX} bytes")
+    re2.purge()  # it has a cache of its own
     options = re2.Options()
     options.max_mem, options.log_errors = _PATTERN_MEMORY_BYTES, False
     try:
@@ -221,7 +232,10 @@ def _search(caller: Caller) -> Callable[[Any, Any], bool]:
         data = text if isinstance(text, bytes) else str(text).encode()
         if len(data) > TEXT_BYTES_MAX:
             raise ValueError(f"a text of {len(data)} bytes is too long, {TEXT_BYTES_MAX} may be")
-        return _compiled(_text(pattern).encode()).search(data) is not None
+        compiled = _compiled(_text(pattern).encode())
+        if compiled.programsize * len(data) > _SEARCH_STEPS_MAX:
+            raise ValueError(f"the pattern is too complex for a text of {len(data)} bytes")
+        return compiled.search(data) is not None
 
     return search
 
@@ -229,20 +243,33 @@ def _search(caller: Caller) -> Callable[[Any, Any], bool]:
 def _texts(connection: apsw.Connection) -> dict[str, Callable[..., Any]]:
     """Return functions whose texts are no longer than the connection allows."""
 
-    def checked(chars: int) -> int:
-        if chars > connection.limit(apsw.SQLITE_LIMIT_LENGTH):
+    def checked(chars: int, *parts: str) -> int:
+        width = 1 if all(map(str.isascii, parts)) else _WIDEST_CHARACTER_BYTES
+        is_too_long = chars > connection.limit(apsw.SQLITE_LIMIT_LENGTH)
+        if is_too_long or chars * width > SUPERVISOR.row_bytes_max:  # Python's copy counts too
             raise apsw.TooBigError("string or blob too big")
         return max(0, chars)
 
+    def repeated(text: Any, count: int) -> str:
+        text = _text(text)
+        return text * (checked(len(text) * count, text) and count)
+
+    def backwards(text: Any) -> str:
+        text = _text(text)
+        checked(len(text), text)
+        return str(text[::-1])
+
     def filled(text: Any, chars: int, filling: Any) -> tuple[str, str]:
-        text, filling = _text(text)[: checked(chars)], _text(filling)
+        text, filling = _text(text), _text(filling)
+        text = text[: checked(chars, text, filling)]
         missing = max(0, chars) - len(text)
         return text, (filling * (missing // max(1, len(filling)) + 1))[:missing]
 
     return {
         "lpad": lambda *values: "".join(reversed(filled(*values))),
         "rpad": lambda *values: "".join(filled(*values)),
-        "repeat": lambda text, count: _text(text) * (checked(len(_text(text)) * count) and count),
+        "repeat": repeated,
+        "reverse": backwards,
     }
 
 
@@ -273,11 +300,24 @@ class _Folded:
         self._fold, self._found = fold, None
 
     def step(self, value: Any) -> None:
-        if value is not None:
-            self._found = value if self._found is None else self._fold(self._found, value)
+        if value is None:
+            return
+        if self._found is not None:
+            self._found = self._fold(self._found, value)
+            return
+        if (size_bytes := getsizeof(value)) > _UNCOUNTED_BYTES:
+            if size_bytes + sum(_held_bytes.copy().values()) > SUPERVISOR.row_bytes_max:
+                raise apsw.NoMemError("out of memory")
+            _held_bytes[self] = size_bytes
+        self._found = value
 
     def final(self) -> Any:
+        _held_bytes.pop(self, None)
         return self._found
+
+
+# The large values that aggregates hold outside of SQLite's heap, in all connections.
+_held_bytes: Final[WeakKeyDictionary[_Folded, int]] = WeakKeyDictionary()
 
 
 _AGGREGATES: Final[dict[str, Callable[[], Any]]] = {
@@ -300,7 +340,6 @@ _STRICT: Final[dict[str, tuple[int, Callable[..., Any]]]] = {
     "django_format_dtdelta": (3, _reckon),
     "bitxor": (2, xor),
     "cot": (1, lambda x: 1 / tan(x)),
-    "reverse": (1, lambda text: _text(text)[::-1]),
     **{
         name: (1, _digest(name)) for name in ("md5", "sha1", "sha224", "sha256", "sha384", "sha512")
     },
@@ -328,7 +367,7 @@ _CHANCE: Final[dict[str, Callable[[], Any]]] = {
     "uuidv4": _uuid,
 }
 NAMES: Final = frozenset(
-    (*_STRICT, *_MOMENTS, *_CHANCE, *_AGGREGATES, "regexp", "lpad", "rpad", "repeat")
+    (*_STRICT, *_MOMENTS, *_CHANCE, *_AGGREGATES, "regexp", "lpad", "rpad", "repeat", "reverse")
 )
 
 
@@ -362,7 +401,7 @@ def register(connection: apsw.Connection, caller: Caller) -> None:
     for name, (count, function) in _READY.items():
         connection.create_scalar_function(name, function, count, deterministic=True)
     own = _texts(connection)
-    for name, count in (("lpad", 3), ("rpad", 3), ("repeat", 2)):
+    for name, count in (("lpad", 3), ("rpad", 3), ("repeat", 2), ("reverse", 1)):
         function = _told(name, own[name], strict=True)
         connection.create_scalar_function(name, function, count, deterministic=True)
     search = _told("regexp", _search(caller), strict=True)

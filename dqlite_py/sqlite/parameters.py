@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 from dqlite_py.sqlite.columns import BLANK
@@ -22,9 +22,13 @@ ID_CHARACTER: Final = r"[0-9A-Za-z_$\x80-\U0010ffff]"
 QUOTED: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
 COMMENT: Final = r"--[^\n]*+|/\*.*?(?:\*/|\Z)"
 VARIABLE: Final = rf"\?[0-9]*+|[:@$#](?>::)*+{ID_CHARACTER}(?>{ID_CHARACTER}|::)*+(?:\([^\s)]*+\))?"
-_VARIABLES: Final = re.compile(
-    rf"{QUOTED}|{COMMENT}|(?P<variable>{VARIABLE})|\ufeff|{ID_CHARACTER}++", re.DOTALL
+# The text up to the next parameter, and that parameter.
+_UP_TO_VARIABLE: Final = re.compile(
+    rf"((?>[ ,()]++|{QUOTED}|{COMMENT}|\ufeff|(?!\$){ID_CHARACTER}++|(?!{VARIABLE}).)*+)"
+    rf"({VARIABLE}|\Z)",
+    re.DOTALL,
 )
+_NUMBERED: Final = re.compile(r"\?[0-9]")
 # CREATE TABLE AS would store the rewritten text in the names of its columns.
 _REWRITABLE: Final = re.compile(
     rf"{BLANK}(?:select|values|with|insert|replace|update|delete|explain)\b",
@@ -56,56 +60,70 @@ class Numbering:
         self.count = max(self.count, number)
         return number
 
+    def add_all(self, variables: list[str]) -> list[int]:
+        """Like ``add`` for all parameter tokens of a statement."""
+        if "?" in "".join(variables):
+            return [self.add(variable) for variable in variables]
+        self.names = dict(enumerate(dict.fromkeys(variables), 1))
+        self._numbers = dict(zip(self.names.values(), self.names, strict=True))
+        self.count = len(self.names)
+        return list(map(self._numbers.__getitem__, variables))
+
 
 class Positional:
     """A statement with many named parameters, as a text whose values are bound by position."""
 
-    def __init__(self, sql: str, variables: list[re.Match[str]]) -> None:
+    def __init__(self, sql: str, texts: list[str], tokens: list[str]) -> None:
+        """``sql`` consists of ``texts`` and the parameter ``tokens`` in turns."""
         self._numbering = Numbering()
-        self._tokens = [variable.group() for variable in variables]
-        numbers = [self._numbering.add(token) for token in self._tokens]
+        self._tokens = tokens
+        numbers = self._numbering.add_all(tokens)
         self._sources = list(range(1, min(self._numbering.count, VARIABLES_MAX + 1) + 1))
         self.sql = sql
         is_valid = min(numbers) > 0 and self._numbering.count <= VARIABLES_MAX
         self._is_rewritten = is_valid and "\x01" not in sql and _REWRITABLE.match(sql) is not None
         if self._is_rewritten:
-            self.sql = "".join(self._rewrite(sql, variables, numbers))
+            markers = zip(texts, self._anonymous(numbers), range(len(numbers)), strict=False)
+            pieces = [f"{text}{token}/*\x01{place}*/" for text, token, place in markers]
+            self.sql = "".join((*pieces, *texts[len(pieces) :]))
 
     @classmethod
     def of(cls, sql: str) -> Positional | None:
         """Return the rewritten statement, or None if it has few named parameters."""
-        if len(sql) < 2 * NAMES_MAX or sum(map(sql.count, "?:@$#")) <= NAMES_MAX:
+        if len(sql) < 2 * NAMES_MAX:
             return None
-        variables = [found for found in _VARIABLES.finditer(sql) if found.lastgroup]
-        names = {variable.group() for variable in variables}
-        return cls(sql, variables) if len(names) > NAMES_MAX else None
+        if sum(map(sql.count, ":@$#")) <= NAMES_MAX and not _NUMBERED.search(sql):
+            return None
+        pairs = _UP_TO_VARIABLE.findall(sql)
+        tokens = [token for _, token in pairs if token]
+        if len(set(tokens)) <= NAMES_MAX:
+            return None
+        return cls(sql, [text for text, _ in pairs], tokens)
 
-    def _rewrite(
-        self, sql: str, variables: list[re.Match[str]], numbers: list[int]
-    ) -> Iterator[str]:
-        """Yield the pieces of the new text, and record which value each new parameter takes.
+    def _anonymous(self, numbers: list[int]) -> list[str]:
+        """Return the new parameter tokens, and record which value each new parameter takes.
 
         A repeated name stays one parameter where SQLite's limit requires that, and for the first
         few names, because SQLite matches the terms of ORDER BY to result columns by their text.
         """
-        uses, sources = Counter(numbers), list[int]()
+        uses = Counter(numbers)
+        if len(uses) == len(numbers):
+            self._sources = numbers
+            return ["?"] * len(numbers)
         spare = VARIABLES_MAX - len(uses)
         shared: dict[int, str] = {}
-        end = 0
-        for place, (variable, number) in enumerate(zip(variables, numbers, strict=True)):
-            token = shared.get(number)
-            if token is None:
-                sources.append(number)
-                token, repeats = "?", uses.pop(number, 1) - 1
+        tokens, self._sources = [], []
+        for number in numbers:
+            new = shared.get(number)
+            if new is None:
+                self._sources.append(number)
+                new, repeats = "?", uses.pop(number, 1) - 1
                 if repeats and (len(shared) < NAMES_MAX or repeats > spare):
-                    token = shared[number] = f"?{len(sources)}"
+                    new = shared[number] = f"?{len(self._sources)}"
                 else:
                     spare -= repeats
-            yield sql[end : variable.start()]
-            yield f"{token}/*\x01{place}*/"
-            end = variable.end()
-        yield sql[end:]
-        self._sources = sources
+            tokens.append(new)
+        return tokens
 
     def values(self, parameters: Any) -> list[Any]:
         """Return the values to bind. Raises KeyError or ValueError if they do not fit."""

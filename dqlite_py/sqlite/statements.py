@@ -73,6 +73,8 @@ _DEFERS: Final = "defer_foreign_keys"
 _SHADOW: Final = """SELECT 1 FROM pragma_table_list
     WHERE schema = 'main' AND type = 'shadow' AND name = ? COLLATE NOCASE"""
 _LOOK_STEPS: Final = 20_000  # of SQLite's virtual machine, a few ms, between looks at the clock
+_LONG_TEXT_CHARACTERS: Final = 64 << 10  # analyzing it takes milliseconds in Python
+_MESSAGE_CHARACTERS_MAX: Final = 64 << 10
 _DEFERRED_KEYS: Final = apsw.SQLITE_DBSTATUS_DEFERRED_FKS
 # Whose fault an error is: these are never the statement's. A virtual table's own damage is, and so
 # is SQLITE_FULL: a transaction writes no file, and a table may have no numbers left for its rows.
@@ -294,6 +296,8 @@ class Statements:
         """Raise StatementError if the statement must not even be compiled."""
         if SUPERVISOR.preempts:
             raise self._out_of_memory()
+        if len(sql) > _LONG_TEXT_CHARACTERS and self._stops():  # this waits for a time slice
+            raise apsw.InterruptError("interrupted")
         if not self._knows_schema:
             self._guard.see_schema(self._connection)
             self._knows_schema = True
@@ -543,6 +547,7 @@ class Statements:
         return self._error(apsw.SQLITE_NOMEM, message)
 
     def _error(self, code: int, message: str, at: int = -1) -> StatementError:
+        message = message[:_MESSAGE_CHARACTERS_MAX]  # it can quote a value of any size
         return StatementError(code=code, message=message, statement=self._number, offset=at)
 
     def _refusal(self, sql: str, error: Exception) -> Exception:

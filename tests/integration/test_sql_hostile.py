@@ -14,8 +14,10 @@ import pytest
 import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit import hostile_sql
+from tests.kit.etcd_client import Refused
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import Dqlite, Options
+from tests.kit.sql_client import SqlClient
 
 pytestmark = pytest.mark.process
 
@@ -82,14 +84,15 @@ def test_keys_are_served_while_users_do_their_worst(
 
 @pytest.mark.long
 def test_sigterm_ends_a_server_whose_statement_cannot_be_interrupted(server: ServerProcess) -> None:
-    """Comparisons allocate nothing and have no jump, so SQLite checks no limit between them."""
-    terms = ", ".join([" + ".join(["(x = y)"] * 400)] * 400)
-    large = "printf('%.*c', 8000000, char(97 + random() * 0))"
-    sql = f"SELECT {terms} FROM (SELECT {large} AS x, {large} AS y LIMIT 1)"
+    """A function that is named in a ranking expression is called by FTS5 itself, unchecked."""
+    sql = """SELECT rank FROM document('a') WHERE rank MATCH 'snippet(0, 1, 1, 1, 5)'"""
+    with closing(connect(server, "app")) as connection:
+        for setup in hostile_sql.SCHEMA:
+            connection.execute(setup)
 
     def query() -> None:
-        with closing(connect(server, "app")) as connection, suppress(dqlite_py.Error):
-            connection.execute(sql).fetchall()
+        with closing(SqlClient(server.address.client)) as client, suppress(Refused):
+            client.query("app", sql)
 
     def cpu_ticks() -> int:
         return int(Path(f"/proc/{server.pid}/stat").read_text().rpartition(")")[2].split()[11])

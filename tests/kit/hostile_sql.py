@@ -83,6 +83,17 @@ def _aggregate(random: Random) -> Hostile:
     return Hostile(f"{ENDLESS} SELECT {calls}, median(i) FROM n")
 
 
+def _python_function(random: Random) -> Hostile:
+    held = ", ".join(f"length(any_value(zeroblob(8000000 + {i}) || x))" for i in range(200))
+    return random.choice(
+        (
+            Hostile(f"SELECT {held} FROM item"),
+            Hostile("SELECT length(repeat('\U0001f600', 40000000))"),
+            Hostile(f"SELECT {_text(1_000_000)} REGEXP '{'[ab]{1,900}' * 10}c'"),
+        )
+    )
+
+
 def _chain(random: Random, bodies: list[str]) -> Hostile:
     """Select from a chain of CTEs or views; in each body {} is the link before it."""
     name = f"c{random.randrange(1 << 30)}_"
@@ -130,6 +141,6 @@ KINDS: dict[str, Callable[[Random], Hostile]] = {
     kind.__name__.lstrip("_"): kind
     for kind in (
         *(_call, _call_in_schema, _many_calls, _slow_rows, _wide_row, _aggregate),
-        *(_exponential, _deep, _deep_columns, _full_text, _names),
+        *(_exponential, _deep, _deep_columns, _full_text, _names, _python_function),
     )
 }
