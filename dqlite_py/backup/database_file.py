@@ -11,7 +11,8 @@ import apsw
 
 from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.connection_state import ConnectionState
-from dqlite_py.sqlite.guard import VALUE_BYTES_MAX, Guard
+from dqlite_py.sqlite.costs import VALUE_BYTES_MAX
+from dqlite_py.sqlite.guard import Guard
 from dqlite_py.sqlite.statements import ERROR, StatementError, Statements
 
 STATEMENT_BYTES_MAX: Final = 2 * VALUE_BYTES_MAX + (1 << 20)  # the largest row, in hexadecimal

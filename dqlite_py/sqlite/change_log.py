@@ -22,6 +22,7 @@ import apsw
 import msgpack
 
 from dqlite_py.sqlite.columns import BLANK
+from dqlite_py.sqlite.connections import without_views
 from dqlite_py.sqlite.renewal import quoted
 
 KEPT_BYTES: Final = 64 << 20  # unless somebody says otherwise
@@ -371,7 +372,8 @@ class ChangeLog:
         self._kept_bytes = kept_bytes
         self._tables, self._objects = {}, {}
         if kept_bytes:
-            self._learn()
+            with without_views(self._connection):
+                self._learn()
         self._token = token
         return True
 

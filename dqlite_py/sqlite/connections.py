@@ -5,6 +5,8 @@ Every setting that replication rests on is here.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import apsw
@@ -85,6 +87,19 @@ def _configure(
     connection.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()
     if connection.execute("PRAGMA journal_mode").fetchall() != [("wal",)]:
         raise InvariantBroken(detail="the database file is not in WAL mode")
+
+
+@contextmanager
+def without_views(connection: apsw.Connection) -> Iterator[None]:
+    """Keep ``pragma_table_list`` from compiling every view, which can take any time and memory.
+
+    SQLite recompiles all statements of the connection afterwards.
+    """
+    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)
+    try:
+        yield
+    finally:
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 1)
 
 
 def translate(error: apsw.Error, path: str) -> DqliteError:

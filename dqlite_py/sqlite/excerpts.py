@@ -33,7 +33,7 @@ def register(connection: apsw.Connection) -> None:
     connection.register_fts5_function(_CHECK, _check)
 
 
-def _check(api: apsw.FTS5ExtensionApi) -> int:
+def _check(api: apsw.FTS5ExtensionApi, /, *_values: object) -> int:
     matches = api.inst_count
     # Sizes are in tokens. Eight bytes for each is an estimate that includes the markup.
     if matches > MATCHES_MAX or matches * api.column_size() * 8 > _COPIED_BYTES_MAX:

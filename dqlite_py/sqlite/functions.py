@@ -250,14 +250,14 @@ def _texts(connection: apsw.Connection) -> dict[str, Callable[..., Any]]:
             raise apsw.TooBigError("string or blob too big")
         return max(0, chars)
 
-    def repeated(text: Any, count: int) -> str:
-        text = _text(text)
+    def repeated(value: Any, count: int) -> str:
+        text = _text(value)
         return text * (checked(len(text) * count, text) and count)
 
-    def backwards(text: Any) -> str:
-        text = _text(text)
+    def backwards(value: Any) -> str:
+        text = _text(value)
         checked(len(text), text)
-        return str(text[::-1])
+        return text[::-1]
 
     def filled(text: Any, chars: int, filling: Any) -> tuple[str, str]:
         text, filling = _text(text), _text(filling)
@@ -297,7 +297,8 @@ class _Folded:
     """What a function of two values makes of all."""
 
     def __init__(self, fold: Callable[[Any, Any], Any]) -> None:
-        self._fold, self._found = fold, None
+        self._fold = fold
+        self._found: Any = None
 
     def step(self, value: Any) -> None:
         if value is None:

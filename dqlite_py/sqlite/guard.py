@@ -279,6 +279,11 @@ class Guard:
         return guard
 
     @property
+    def has_virtual_tables(self) -> bool:
+        """Whether the schema had any when it was last seen."""
+        return self._schema.has_virtual
+
+    @property
     def refuses_large(self) -> bool:
         """Whether no statement may work on a large value."""
         return self.haste is not None

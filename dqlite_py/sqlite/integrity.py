@@ -11,6 +11,8 @@ from typing import Any, Final
 import apsw
 
 from dqlite_py.errors import CorruptFile
+from dqlite_py.sqlite.costs import SchemaCosts, schema_objects
+from dqlite_py.sqlite.guard import Guard
 from dqlite_py.sqlite.renewal import quoted
 from dqlite_py.sqlite.replacement import LOCK_BYTE
 from dqlite_py.vfs.genesis import HEADER_BYTES, page_count_of
@@ -48,6 +50,8 @@ def table_problems(connection: Any, table: str) -> list[str] | None:
 
 def database_problems(connection: Any) -> list[str]:
     """Return what is wrong with a database, leaving out tables that SQLite cannot check."""
+    if SchemaCosts(schema_objects(connection)).replaced:  # the check computes every index
+        Guard.of(connection).see_schema(connection)
     try:
         return _problems(connection, "PRAGMA integrity_check")
     except (apsw.SQLError, apsw.CorruptError) as error:

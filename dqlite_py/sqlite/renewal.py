@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import apsw
 
 from dqlite_py import lexer
-from dqlite_py.sqlite.connections import SQLITE_VERSION
+from dqlite_py.sqlite.connections import SQLITE_VERSION, without_views
 
 Connection: TypeAlias = Any  # of apsw, whose rows have any type
 
@@ -250,9 +250,10 @@ def _compute_again(
     size_bytes = min(all_bytes, rows * one_bytes)
     if size_bytes > most_bytes:
         return 0, "columns that are stored are too many to be computed anew on the way"
-    ((without_rowid,),) = session.execute(
-        "SELECT wr FROM pragma_table_list WHERE schema = 'main' AND name = ?", (table,)
-    )
+    with without_views(session):
+        ((without_rowid,),) = session.execute(
+            "SELECT wr FROM pragma_table_list WHERE schema = 'main' AND name = ?", (table,)
+        )
     key = "rowid"
     if without_rowid:
         ((key,),) = session.execute("SELECT name FROM pragma_table_info(?) WHERE pk = 1", (table,))

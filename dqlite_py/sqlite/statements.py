@@ -17,6 +17,7 @@ from dqlite_py.errors import RequestRefused
 from dqlite_py.records import dataclass
 from dqlite_py.sqlite.columns import BLANK, described, description_of, named, see_schema_for
 from dqlite_py.sqlite.connection_state import ConnectionState
+from dqlite_py.sqlite.connections import without_views
 from dqlite_py.sqlite.excerpts import without_checks
 from dqlite_py.sqlite.guard import (
     NO_SAVEPOINTS,
@@ -155,8 +156,7 @@ class Statements:
         self._is_late = is_late
         self.room_bytes = result_bytes_max  # for rows still to come
         self._is_plain: bool | None = None  # all that was written is in tables without a module
-        self._number = 0
-        self._questions = 0  # of the guard, when the statement began
+        self._number = self._questions = 0  # the latter of the guard, when the statement began
         self._ahead = 0  # characters of ours before a statement
         self._late = self._defers_keys = False
         self._knows_schema = False  # the guard does, as it is now
@@ -167,6 +167,7 @@ class Statements:
         self._positional: Positional | None = None
         self._schema_bytes: int | None = None  # before it, if it changes the schema
         self._has_large_constants = False
+        self._rejected_sql = ""  # its text as SQLite saw it, if that failed with SQLITE_ERROR
         self.failed_halfway = False  # the last statement: rows that it has changed stay so
 
     def run(
@@ -225,6 +226,7 @@ class Statements:
             self._execute(cursor, sql, runs, take, result, counts=counts)
         except BaseException as error:
             guard.limits.end()
+            self._rejected_sql = sql if isinstance(error, apsw.SQLError) else ""
             if counts and result.writes:
                 self._count_failed(start)
             self._undo(cursor, error)
@@ -373,10 +375,11 @@ class Statements:
             self._guard.state.counted(changes)
 
     def compiles(self, sql: str) -> bool:
-        """Return False for an INSERT, UPDATE or DELETE that fails before it runs."""
+        """Return False for an INSERT, UPDATE or DELETE that has just failed before it ran."""
+        if not _COUNTED.match(sql) or not self._rejected_sql:
+            return True  # a pragma can take effect when compiled, and no limit is in force here
         try:
-            if _COUNTED.match(sql):  # a pragma can take effect when it is compiled
-                described(self._connection, sql, (), USERS)
+            described(self._connection, self._rejected_sql, (), USERS)
         except apsw.SQLError:
             return False
         except (apsw.BindingsError, ValueError):
@@ -396,7 +399,7 @@ class Statements:
         for reserved in (OURS, SQLITES):
             if table.lower().startswith(reserved):
                 raise self._error(apsw.SQLITE_AUTH, f"tables named {reserved}... are the server's")
-        if list(self._connection.execute(_SHADOW, (table,))):  # damage there shows at COMMIT only
+        if self._is_shadow(table):  # damage there shows at COMMIT only
             raise self._error(apsw.SQLITE_AUTH, f"{table} belongs to a virtual table")
         try:
             with self._connection.blob_open("main", table, column, rowid, True) as blob:
@@ -407,6 +410,13 @@ class Statements:
         if self._log is not None:
             self._log.blob_written()
             self._log.ran("", stays=True)
+
+    def _is_shadow(self, table: str) -> bool:
+        self._guard.see_schema(self._connection)
+        if not self._guard.has_virtual_tables or "_" not in table:
+            return False
+        with without_views(self._connection):
+            return bool(self._connection.execute(_SHADOW, (table,)).fetchall())
 
     def end(self) -> int:
         """See that nothing is left for later that may fail: at COMMIT nobody could say whose it is.

@@ -15,7 +15,7 @@ import pytest
 
 from dqlite_py.sql.limits import Work
 from dqlite_py.sql.watchdog import watching
-from dqlite_py.sqlite import temporary_files
+from dqlite_py.sqlite import change_log, temporary_files
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.statements import Result, StatementError, Statements, look
 from dqlite_py.sqlite.supervisor import SUPERVISOR
@@ -83,6 +83,28 @@ def test_a_hostile_statement_ends_within_the_budget(
     assert apsw.memory_high_water(False) <= SUPERVISOR.budget_bytes * 3 // 2
     assert not SUPERVISOR.running
     assert write(database, "SELECT length(hex(zeroblob(1000000))), x FROM item").rows == [(2e6, 1)]
+
+
+def test_the_servers_own_statements_compile_no_view(database: Database) -> None:
+    write(database, "CREATE TABLE v0(x)")
+    write(database, "CREATE VIRTUAL TABLE text USING fts5(a)")
+    for n in range(9):
+        write(database, f"CREATE VIEW v{n + 1} AS SELECT x + x + x + x AS x FROM v{n}")
+    apsw.memory_high_water(True)
+
+    def job(session: Any) -> None:
+        change_log.switch(session, 1 << 20, 1)
+        statements = Statements(session, is_late=bool, result_bytes_max=0, may_write=True)
+        with pytest.raises(StatementError, match="belongs to a virtual table"):
+            statements.write_blob("text_data", "block", 1, 0, b"")
+        assert apsw.memory_high_water(False) - apsw.memory_used() < 4 << 20
+        insert = "INSERT INTO v0 SELECT x + x + x + x FROM v9"
+        with pytest.raises(StatementError, match="too much memory"):
+            statements.run(insert)
+        statements.compiles(insert)
+
+    assert execute(database, job).results == [None]
+    assert apsw.memory_high_water(False) <= SUPERVISOR.budget_bytes * 3 // 2
 
 
 def test_a_view_that_is_redefined_gets_new_limits(database: Database) -> None:

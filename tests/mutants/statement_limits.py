@@ -1,0 +1,52 @@
+"""Breakages by which one SQL statement escapes its limits, or harms the server."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.mutants.mutant import Mutant
+
+_LIMITS: Final = "sqlite/test_sqlite_limits.py"
+
+MUTANTS: Final = (
+    Mutant(
+        name="no-hard-heap-limit",
+        within="Supervisor.apply_hard_limit",
+        old="apsw.hard_heap_limit(wanted_bytes)",
+        new="",
+        slip="the watchdog already stops statements that exceed the budget",
+        breaks="compilation and single allocations stay within the memory budget",
+        chosen_from="design",
+        likely=(f"{_LIMITS}::test_the_servers_own_statements_compile_no_view",),
+    ),
+    Mutant(
+        name="the-reserve-is-the-last-retry",
+        within="Supervisor.retrying",
+        old="self._run_in(self._preempting, operation)",
+        new="self.with_reserve(operation)",
+        slip="the reserve seems large enough for anything that the server does",
+        breaks="etcd's database never fails for memory that user SQL has taken",
+        chosen_from="design",
+        likely=(f"{_LIMITS}::test_the_servers_statements_succeed_while_users_fill_the_heap",),
+    ),
+    Mutant(
+        name="cached-programs-keep-their-limits",
+        within="ConnectionLimits.begin",
+        old="not self._schema or touched.schema_token == self._schema_token",
+        new="True",
+        slip="SQLite recompiles a stale statement by itself",
+        breaks="a statement's limits follow the views that it uses now",
+        chosen_from="design",
+        likely=(f"{_LIMITS}::test_a_view_that_is_redefined_gets_new_limits",),
+    ),
+    Mutant(
+        name="every-corruption-is-the-files",
+        within="Statements._inconsistency",
+        old="not is_structure_sound(self._connection)",
+        new="True",
+        slip="users cannot write pages, so they seem unable to cause SQLITE_CORRUPT",
+        breaks="an error of one statement never ends the server",
+        chosen_from="design",
+        likely=(f"{_LIMITS}::test_an_index_that_a_user_has_spoiled_fails_only_statements",),
+    ),
+)
