@@ -414,6 +414,15 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             "Which indexes depend on SQLite's version, and how they are made right",
             ("test_sqlite_renewal",),
         ),
+        Invariant(
+            "No statement takes unbounded time, memory or stack; the server's statements get "
+            "their memory",
+            ("test_sqlite_limits", "test_sql_hostile"),
+        ),
+        Invariant(
+            "Replaced functions and rewritten statements give SQLite's results",
+            ("test_sqlite_rewrites",),
+        ),
         Invariant("Functions answer as Django's own do, in bounds", ("test_sqlite_functions",)),
         Invariant(
             "A transaction over several calls is one batch, or nothing",

@@ -6,8 +6,6 @@ from typing import Final
 
 from tests.mutants.mutant import Mutant
 
-_LIMITS: Final = "sqlite/test_sqlite_limits.py"
-
 MUTANTS: Final = (
     Mutant(
         name="no-hard-heap-limit",
@@ -17,7 +15,7 @@ MUTANTS: Final = (
         slip="the watchdog already stops statements that exceed the budget",
         breaks="compilation and single allocations stay within the memory budget",
         chosen_from="design",
-        likely=(f"{_LIMITS}::test_the_servers_own_statements_compile_no_view",),
+        likely=("test_the_servers_own_statements_compile_no_view",),
     ),
     Mutant(
         name="the-reserve-is-the-last-retry",
@@ -27,7 +25,7 @@ MUTANTS: Final = (
         slip="the reserve seems large enough for anything that the server does",
         breaks="etcd's database never fails for memory that user SQL has taken",
         chosen_from="design",
-        likely=(f"{_LIMITS}::test_the_servers_statements_succeed_while_users_fill_the_heap",),
+        likely=("test_the_servers_statements_succeed_while_users_fill_the_heap",),
     ),
     Mutant(
         name="cached-programs-keep-their-limits",
@@ -37,7 +35,7 @@ MUTANTS: Final = (
         slip="SQLite recompiles a stale statement by itself",
         breaks="a statement's limits follow the views that it uses now",
         chosen_from="design",
-        likely=(f"{_LIMITS}::test_a_view_that_is_redefined_gets_new_limits",),
+        likely=("test_a_view_that_is_redefined_gets_new_limits",),
     ),
     Mutant(
         name="every-corruption-is-the-files",
@@ -47,6 +45,6 @@ MUTANTS: Final = (
         slip="users cannot write pages, so they seem unable to cause SQLITE_CORRUPT",
         breaks="an error of one statement never ends the server",
         chosen_from="design",
-        likely=(f"{_LIMITS}::test_an_index_that_a_user_has_spoiled_fails_only_statements",),
+        likely=("test_an_index_that_a_user_has_spoiled_fails_only_statements",),
     ),
 )

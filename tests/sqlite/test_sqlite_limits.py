@@ -85,6 +85,19 @@ def test_a_hostile_statement_ends_within_the_budget(
     assert write(database, "SELECT length(hex(zeroblob(1000000))), x FROM item").rows == [(2e6, 1)]
 
 
+def test_an_expression_without_a_jump_is_stopped_halfway(database: Database) -> None:
+    reached: list[bool] = []
+    calls = " + ".join(["length(randomblob(4000000))"] * 500)
+
+    def query(session: Any) -> Result:
+        session.create_scalar_function("reach_end", lambda: reached.append(True), 0)
+        return run(session, f"SELECT {calls} + reach_end()", limit_s=0.02)
+
+    with pytest.raises(StatementError, match="took too long"):
+        database.read(query)
+    assert not reached
+
+
 def test_the_servers_own_statements_compile_no_view(database: Database) -> None:
     write(database, "CREATE TABLE v0(x)")
     write(database, "CREATE VIRTUAL TABLE text USING fts5(a)")

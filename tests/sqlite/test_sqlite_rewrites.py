@@ -71,6 +71,8 @@ def test_replaced_functions_equal_sqlites_own(
     for _ in range(1500):
         name = random.choice(sorted(bounded_functions.NAMES))
         values = [value(random) for _ in range(3 if name == "replace" else 2)]
+        if isinstance(values[0], str | bytes) and random.random() < 0.5:
+            values[1] = values[0][random.randint(-3, 1) :][: random.randint(1, 3)]
         call = f"{name}({', '.join('abc'[: len(values)])})"
         source = ", ".join(f"? AS {column}" for column in "abc"[: len(values)])
         assert_same(pair, f"SELECT {call} FROM (SELECT {source})", values)
