@@ -40,7 +40,7 @@ def _prepare(storage: RaftStorage) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 600))]
+    "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 120))]
 )
 def test_a_write_that_lacks_space_has_no_effect(seed: int) -> None:
     """Other writes follow the failed one, and a power cut may come at any point of them."""

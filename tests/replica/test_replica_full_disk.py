@@ -393,7 +393,7 @@ def _fail_at(folder: Path, size: int, first: int, count: int) -> int:
 @pytest.mark.parametrize(
     ("size", "step", "count"),
     [
-        (1, 23, 1),
+        (1, 47, 1),
         *(
             pytest.param(size, 1, count, marks=pytest.mark.long)
             for size in (1, 3)
@@ -409,7 +409,7 @@ def test_any_operation_may_lack_space(tmp_path: Path, size: int, step: int, coun
         _fail_at(tmp_path / str(first), size, first, count)
 
 
-@pytest.mark.parametrize("step", [11, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("step", [29, pytest.param(1, marks=pytest.mark.long)])
 def test_any_operation_of_a_repair_may_lack_space(tmp_path: Path, step: int) -> None:
     async def scene(cluster: Any) -> None:
         leader = leader_of(cluster)

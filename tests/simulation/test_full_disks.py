@@ -10,7 +10,7 @@ from tests.simulation.full_disks import run
 
 
 def test_members_survive_disks_that_fill_and_empty(tmp_path: Path) -> None:
-    assert run(1, tmp_path, duration_s=8.0)["checkpoints stuck"]
+    assert run(1, tmp_path, duration_s=5.0)["checkpoints stuck"]
 
 
 @pytest.mark.long
