@@ -18,7 +18,9 @@ from dqlite_py.sqlite.statements import (
     Value,
 )
 from dqlite_py.sqlite.touched import Tables
+from dqlite_py.system.time_slices import renew_slice
 
+_VALUES_PER_SLICE: Final = 1000
 PACKED_ROWS: Final = 1000  # at once: all threads wait for that
 
 
@@ -28,10 +30,20 @@ def parameters(statement: pb.Statement) -> list[Parameters]:
     for one in statement.parameters:
         positional = one.positional
         if not positional and one.named:
-            found.append({name: _value(value) for name, value in one.named.items()})
+            found.append(_named_values(one))
         else:
             found.append(tuple([_value(value) for value in positional]))
     return found
+
+
+def _named_values(run: pb.Parameters) -> dict[str, Value]:
+    """Return the values by name. Many take milliseconds, so the thread keeps to its time slices."""
+    named = {}
+    for count, (name, value) in enumerate(run.named.items(), 1):
+        named[name] = _value(value)
+        if not count % _VALUES_PER_SLICE:
+            renew_slice()
+    return named
 
 
 def _value(message: pb.Value) -> Value:

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from itertools import islice
 from typing import Any, Final
 
 from dqlite_py.sqlite.columns import BLANK
 
 NAMES_MAX: Final = 200  # up to here the quadratic cost is below that of the rewrite
+_CHUNK_VARIABLES: Final = 1000
 VARIABLES_MAX: Final = 32_766  # SQLITE_MAX_VARIABLE_NUMBER
 
 # The pieces of SQLite's tokenizer that decide where a parameter is.
@@ -73,11 +75,14 @@ class Numbering:
 class Positional:
     """A statement with many named parameters, as a text whose values are bound by position."""
 
-    def __init__(self, sql: str, texts: list[str], tokens: list[str]) -> None:
+    def __init__(
+        self, sql: str, texts: list[str], tokens: list[str], pause: Callable[[], object]
+    ) -> None:
         """``sql`` consists of ``texts`` and the parameter ``tokens`` in turns."""
         self._numbering = Numbering()
         self._tokens = tokens
         numbers = self._numbering.add_all(tokens)
+        pause()
         self._sources = list(range(1, min(self._numbering.count, VARIABLES_MAX + 1) + 1))
         self.sql = sql
         is_valid = min(numbers) > 0 and self._numbering.count <= VARIABLES_MAX
@@ -85,20 +90,27 @@ class Positional:
         if self._is_rewritten:
             markers = zip(texts, self._anonymous(numbers), range(len(numbers)), strict=False)
             pieces = [f"{text}{token}/*\x01{place}*/" for text, token, place in markers]
+            pause()
             self.sql = "".join((*pieces, *texts[len(pieces) :]))
 
     @classmethod
-    def of(cls, sql: str) -> Positional | None:
-        """Return the rewritten statement, or None if it has few named parameters."""
+    def of(cls, sql: str, pause: Callable[[], object]) -> Positional | None:
+        """Return the rewritten statement, or None if it has few named parameters.
+
+        ``pause`` is called every few milliseconds, to let other threads have the GIL.
+        """
         if len(sql) < 2 * NAMES_MAX:
             return None
         if sum(map(sql.count, ":@$#")) <= NAMES_MAX and not _NUMBERED.search(sql):
             return None
-        pairs = _UP_TO_VARIABLE.findall(sql)
+        matches, pairs = _UP_TO_VARIABLE.finditer(sql), list[tuple[str, ...]]()
+        while chunk := [match.groups() for match in islice(matches, _CHUNK_VARIABLES)]:
+            pairs += chunk
+            pause()
         tokens = [token for _, token in pairs if token]
         if len(set(tokens)) <= NAMES_MAX:
             return None
-        return cls(sql, [text for text, _ in pairs], tokens)
+        return cls(sql, [text for text, _ in pairs], tokens, pause)
 
     def _anonymous(self, numbers: list[int]) -> list[str]:
         """Return the new parameter tokens, and record which value each new parameter takes.

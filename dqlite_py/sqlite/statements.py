@@ -220,7 +220,7 @@ class Statements:
         try:
             self._admit(sql)
             sql = guard.limits.with_checks(sql)
-            self._positional = Positional.of(sql)
+            self._positional = Positional.of(sql, self._stops)
             if self._positional is not None:
                 sql, runs = self._positional.sql, self._by_position(self._positional, runs)
             self._execute(cursor, sql, runs, take, result, counts=counts)

@@ -156,6 +156,12 @@ def wait_for_slice(tenant: str) -> None:
     _SCHEDULER.wait(job)
 
 
+def renew_slice() -> None:
+    """Like ``wait_for_slice`` for the tenant of this thread's job, if it has one."""
+    if _THREAD.job is not None:
+        wait_for_slice(_THREAD.job.tenant)
+
+
 def release_slice() -> None:
     """Give up this thread's slice, because its job has ended or is about to sleep."""
     job = _THREAD.job
