@@ -356,16 +356,13 @@ class Session:
         begin = Request.Begin(database=self.settings.database)
         try:
             fence = await self._start(begin, self._keys.abandoned)
-            try:
-                if fence.open:
-                    self.kept.committed(fence.version, await fence.commit())
-            finally:
-                fence.end()
+            self.kept.committed(fence.version, await fence.commit_as_fence())
         except Error as error:
             # A refusal of the key means that the write has happened, or is too old to be accepted.
             if not (isinstance(error, ProgrammingError) or TOO_OLD in str(error)):
                 raise fence_failed(error) from error
         self._keys.abandoned = ""
+        self._keys.renew()  # the age of the key may have been the cause
 
     async def _see_what_it_rests_on(self, begun: Transaction) -> None:
         """Raise TransactionLost if what was read before a transaction is no longer true."""

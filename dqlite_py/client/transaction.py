@@ -85,6 +85,7 @@ class Transaction:
         self.begin = begin
         self.results: Sequence[sql_pb2.Result] = ()  # of the latest request's successful statements
         self._sends_batches = True
+        self._commit_status = ""  # the gRPC status with which its commit failed
         self._servers = servers
         self._stream = stream
         self._sequence = BEGIN_SEQUENCE  # of the latest request
@@ -244,8 +245,8 @@ class Transaction:
             response = await self._stream.receive()
         except LeftBehind as failure:
             raise self._was_lost(failure) from None
-        except CallFailed:
-            response = None
+        except CallFailed as failure:
+            response, self._commit_status = None, failure.code
         finally:
             self.end()
         if response is None:
@@ -256,6 +257,21 @@ class Transaction:
             self.commit_sent, self.lost = False, True
             raise from_statement(response.error)
         return response.version  # type: ignore[no-any-return]
+
+    async def commit_as_fence(self) -> int:
+        """Commit the empty transaction unless its key has been used; return the version.
+
+        A leader of an earlier release refuses a key that is too old only at the commit, as an
+        internal error. It refuses the fenced request in the same way, so that counts as success.
+        """
+        try:
+            return await self.commit() if self.open else self.version
+        except TransactionLost:
+            if self._commit_status != "INTERNAL":
+                raise
+            return self.version
+        finally:
+            self.end()
 
     async def rollback(self) -> None:
         """Undo it, and return when others can write again."""

@@ -33,6 +33,7 @@ _MAX_COMMIT_KEY_CHARACTERS: Final = 80  # the drivers' keys are shorter
 # can no longer go back to the first release.
 _STEP_RECORDS: Final = 200
 _STEP_PAGES: Final = 288
+_POINTER_BYTES: Final = 5  # for each page; see "Pointer Map Pages" in the SQLite file format
 _SEQUENCED: Final = re.compile(r"[^:]*:seq:")
 
 # Two rows are not records. "floor" has the floor of all keys as its entry, because earlier releases
@@ -127,6 +128,12 @@ class KeyTable:
     freed_pages: int = 0  # that records have left, and that are still part of the file
     next_expiry: int = 0  # the entry from which to look for expired records again
     pools: dict[PoolId, _Pool] = field(default_factory=dict)
+    page_bytes: int = 4096
+
+    @property
+    def file_bytes(self) -> int:
+        """How much the table adds to the file: its pages, and their entries in pointer maps."""
+        return self.size_bytes + self.size_bytes // self.page_bytes * _POINTER_BYTES
 
     # --- loading and saving ---------------------------------------------------------------------
     @classmethod
@@ -139,9 +146,10 @@ class KeyTable:
         if not rows:
             return cls(session), False
         ((packed, owner),) = rows
-        floor, size_bytes, freed_pages, next_expiry, saved = msgpack.unpackb(packed)
+        floor, size_bytes, freed_pages, next_expiry, saved, page_bytes = msgpack.unpackb(packed)
         pools = {PoolId(*pool[:3]): _Pool(*pool[3:]) for pool in saved}
-        return cls(session, floor, size_bytes, freed_pages, next_expiry, pools), owner is not None
+        table = cls(session, floor, size_bytes, freed_pages, next_expiry, pools, page_bytes)
+        return table, owner is not None
 
     @classmethod
     def load(cls, session: Connection, kept_entries: int) -> KeyTable:
@@ -183,7 +191,14 @@ class KeyTable:
             if pool.size_bytes or pool.floor > self.floor
         ]
         packed = msgpack.packb(
-            (self.floor, self.size_bytes, self.freed_pages, self.next_expiry, pools)
+            (
+                self.floor,
+                self.size_bytes,
+                self.freed_pages,
+                self.next_expiry,
+                pools,
+                self.page_bytes,
+            )
         )
         values = self.floor_for(None, ""), packed
         self.session.execute(
@@ -251,6 +266,11 @@ class KeyTable:
             self.next_expiry = newest + kept_entries // 10
             self._measure()  # replacing a record in place can split or merge a page unnoticed
         self._shrink_file()
+        self._save()
+
+    def tidy_soon(self) -> None:
+        """Make expiry and the measurement of pages due at once."""
+        self.next_expiry = 0
         self._save()
 
     def _expire(self, before: int) -> bool:
@@ -325,17 +345,20 @@ class KeyTable:
         return int(number)
 
     def _used_pages(self) -> int:
-        return self._number("PRAGMA page_count") - self._number("PRAGMA freelist_count")
+        """Return the number of pages that are neither free nor pointer maps."""
+        pages = self._number("PRAGMA page_count")
+        pointer_maps = (pages - 2) // (self.page_bytes // _POINTER_BYTES + 1) + 1
+        return pages - pointer_maps - self._number("PRAGMA freelist_count")
 
     def _measure(self) -> None:
-        self.size_bytes = self._number(_PAGES) * self._number("PRAGMA page_size")
+        self.page_bytes = self._number("PRAGMA page_size")
+        self.size_bytes = self._number(_PAGES) * self.page_bytes
 
     def _account_pages(self, pages_before: int) -> int:
         """Attribute the change in used pages to the table, and return it."""
         added_pages = self._used_pages() - pages_before
-        if added_pages:
-            self.size_bytes += added_pages * self._number("PRAGMA page_size")
-            self.freed_pages = max(0, self.freed_pages - added_pages)
+        self.size_bytes += added_pages * self.page_bytes
+        self.freed_pages = max(0, self.freed_pages - added_pages)
         return added_pages
 
     def _shrink_file(self) -> None:

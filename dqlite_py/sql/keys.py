@@ -30,10 +30,8 @@ _RECORD: Final = "SELECT key, entry, sha256, response, owner FROM _dqlite_reques
 _NEWEST_OF_CLIENT: Final = """SELECT key, entry, sha256, response, owner FROM _dqlite_requests
     WHERE key > ? AND key < ? ORDER BY key DESC LIMIT 1"""
 _REPLACE_IN_PLACE: Final = """UPDATE _dqlite_requests
-    SET key = ?1, entry = ?2, sha256 = ?3, response = ?4
-    WHERE key = (SELECT max(key) FROM _dqlite_requests WHERE key > ?6 AND key < ?7)
-    AND owner = ?5 AND length(sha256) = length(?3)
-    AND (length(response) + ?8 - 1) / ?8 = (length(?4) + ?8 - 1) / ?8"""
+    SET key = ?, entry = ?, sha256 = ?, response = ? WHERE owner = ? AND key = ?
+    AND length(sha256) = length(?3) AND length(response) BETWEEN ? AND ?"""
 
 
 class InvalidKey(RequestRefused):
@@ -67,8 +65,8 @@ def find(session: Connection, key: str, wanted: bytes, user: str = "") -> tuple[
     version, colon, _ = key.partition(":")
     if not colon or not version.isdecimal() or len(version) > VERSION_DIGITS_MAX:
         raise InvalidKey
-    sequenced = key_table.is_sequenced(key)
-    if sequenced and not _SEQUENCED.fullmatch(key):
+    sequenced = _SEQUENCED.fullmatch(key) is not None
+    if not sequenced and key_table.is_sequenced(key):
         raise InvalidKey
     rows = _lookup(session, key, sequenced=sequenced)
     if rows is None:
@@ -77,6 +75,9 @@ def find(session: Connection, key: str, wanted: bytes, user: str = "") -> tuple[
         if user and name and user != name:
             raise InvalidKey
         if stored_key < key:
+            # An earlier release may have added this row after a higher one, which has expired.
+            if name is None and int(version) // 2 < KeyTable.load(session, KEPT_ENTRIES).floor:
+                raise KeyForgotten
             return None
         if stored_key > key:  # the client has gone on to a later request
             raise KeyForgotten
@@ -127,11 +128,14 @@ def store(
 
 
 def _replace_in_place(session: Connection, record: tuple[str, int, bytes, bytes, str]) -> bool:
-    """Overwrite the client's previous record if it has the same size, which needs no accounting."""
-    key, _, _, response, _ = record
-    if len(response) > key_table.SMALL_RESPONSE_BYTES or not key_table.is_sequenced(key):
+    """Overwrite the record with the preceding number if it counts for the same size."""
+    key, size_bytes, step_bytes = record[0], len(record[3]), key_table.SIZE_STEP_BYTES
+    if size_bytes > key_table.SMALL_RESPONSE_BYTES or not key_table.is_sequenced(key):
         return False
-    values = *record, *key_table.client_range(key), key_table.SIZE_STEP_BYTES
+    digits = key_table.SEQUENCE_DIGITS
+    previous = f"{key[:-digits]}{int(key[-digits:], 16) - 1:016x}"
+    counted_bytes = -(-size_bytes // step_bytes) * step_bytes
+    values = *record, previous, counted_bytes - step_bytes + 1, counted_bytes
     try:
         session.execute(_REPLACE_IN_PLACE, values)
     except apsw.SQLError:  # there is no table yet
@@ -149,6 +153,12 @@ def adopt(session: Connection) -> bool:
     return True
 
 
+def before_copy(session: Connection) -> None:
+    """Have the next write measure the table again: a copy of its rows occupies fewer pages."""
+    if adopt(session):
+        KeyTable.load(session, KEPT_ENTRIES).tidy_soon()
+
+
 def stored_bytes(session: Connection) -> int:
     """Return the size of the pages that hold records. They do not count against the quota."""
-    return KeyTable.peek(session)[0].size_bytes
+    return KeyTable.peek(session)[0].file_bytes

@@ -268,6 +268,7 @@ def _replacement(
     work.begin()
     if work.stopped or _page_size(session) != upload.page_size:
         raise refused(ERROR, "the restore was cancelled, or the database was created again")
+    keys.before_copy(session)
     size_bytes = image.take_over_state(session)
     own_bytes = size_bytes - keys.stored_bytes(session)
     if 0 < database.quota_bytes < own_bytes and size_bytes > database.size_bytes:
