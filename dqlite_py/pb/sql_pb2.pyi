@@ -355,7 +355,11 @@ class ExecuteRequest(_message.Message):
     """Names this request; repeated under the same key it takes effect once and is answered alike. It
     begins with the version of the database that the client saw last and a colon, as in `1234:` and
     a random text, and stays the same when the request is sent again. A key so old that the server
-    may have forgotten it is refused with FAILED_PRECONDITION.
+    may have forgotten it is refused with FAILED_PRECONDITION, which means that the outcome is unknown.
+
+    A client that sends one write at a time should use `VERSION:seq:CLIENT:NUMBER`, with 32 and 16
+    lowercase hexadecimal digits, and change only the number. The server then stores one record for
+    the client, and refuses a number lower than the last that took effect. A key belongs to its user.
     """
     expected_version: _builtins.int
     """If not 0: the version of the database that the client read. Fails with SQLITE_BUSY_SNAPSHOT, and

@@ -12,10 +12,10 @@ from contextlib import closing
 from dataclasses import field
 from typing import Any, Final, NamedTuple, TypeAlias
 
-import apsw
 import msgpack
 
 from dqlite_py.records import dataclass
+from dqlite_py.sqlite.missing import MissingFromSchema
 
 Connection: TypeAlias = Any  # of apsw, whose rows have any type
 
@@ -141,7 +141,7 @@ class KeyTable:
         """Return the saved accounting, and whether it is up to date. Writes nothing."""
         try:
             rows = session.execute(_STATE).fetchall()
-        except apsw.SQLError:  # there is no table yet, or it is that of an earlier release
+        except MissingFromSchema:  # there is no table yet, or it is that of an earlier release
             rows = []
         if not rows:
             return cls(session), False

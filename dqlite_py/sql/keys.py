@@ -14,12 +14,11 @@ import re
 from hashlib import sha256
 from typing import Any, Final
 
-import apsw
-
 from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.sql import key_table
 from dqlite_py.sql.key_table import Connection, KeyTable
+from dqlite_py.sqlite.missing import MissingFromSchema
 
 KEPT_ENTRIES: Final = 100_000  # the same in all releases: each relies on the others' expiry
 RESPONSE_BYTES_MAX: Final = 1 << 20
@@ -99,7 +98,7 @@ def _lookup(session: Connection, key: str, *, sequenced: bool) -> list[Any] | No
     query = (_NEWEST_OF_CLIENT, key_table.client_range(key)) if sequenced else (_RECORD, (key,))
     try:
         return list(session.execute(*query))
-    except apsw.SQLError:  # there is no table yet, or it is that of an earlier release
+    except MissingFromSchema:  # there is no table yet, or it is that of an earlier release
         return list(session.execute(*query)) if adopt(session) else None
 
 
@@ -138,7 +137,7 @@ def _replace_in_place(session: Connection, record: tuple[str, int, bytes, bytes,
     values = *record, previous, counted_bytes - step_bytes + 1, counted_bytes
     try:
         session.execute(_REPLACE_IN_PLACE, values)
-    except apsw.SQLError:  # there is no table yet
+    except MissingFromSchema:  # there is no table yet
         return False
     return bool(session.changes())
 

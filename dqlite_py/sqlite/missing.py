@@ -1,0 +1,10 @@
+"""Lets code outside this package recognize a missing table without importing apsw."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import apsw
+
+# SQLITE_ERROR. For a valid statement of the server, it means that a table or column is missing.
+MissingFromSchema: Final = apsw.SQLError
