@@ -23,6 +23,7 @@ from tests.mutants import (
     services,
     sql_caches,
     stale_state,
+    statement_limits,
     storage,
 )
 from tests.mutants.mutant import Mutant
@@ -44,6 +45,7 @@ CATALOGUE: Final[tuple[Mutant, ...]] = (
     *driver.MUTANTS,
     *idempotency.MUTANTS,
     *sql_caches.MUTANTS,
+    *statement_limits.MUTANTS,
     *authentication.MUTANTS,
     *concurrency.MUTANTS,
     *bulkheads.MUTANTS,
