@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import sqlalchemy
 
 import dqlite_py
 from dqlite_py.pb import sql_pb2 as pb
@@ -171,6 +172,9 @@ def test_a_write_only_user_connects_and_gets_no_stored_response_of_another(commi
             connection.executescript("INSERT INTO t VALUES(1);" * 40)
         url = f"dqlite://alice:wonder@{server.address.client}/app"
         assert asyncio.run(insert_with_asyncio(url)) == 3
+        engine = sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool)
+        with engine.connect() as connection:  # it is rolled back
+            assert connection.exec_driver_sql("INSERT INTO t VALUES(1)").rowcount == 1
         assert send(server, "0:key", root) == 86
         if commit:  # its records have no owner
             exchange(cluster, server, TODAYS)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from sqlalchemy import URL, pool
+from sqlalchemy import URL, exc, pool
 from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
 import dqlite_py.client
 from dqlite_py.client import Connection
+from dqlite_py.client.exceptions import Error, is_denied
 from dqlite_py.client.settings import ISOLATION_LEVELS
 from dqlite_py.client.statements import verb
 
@@ -85,7 +86,12 @@ class DqliteDialect(SQLiteDialect):
             raise
 
     def _get_server_version_info(self, connection: Any) -> tuple[int, ...]:
-        version = connection.exec_driver_sql("SELECT sqlite_version()").scalar()
+        try:
+            version = connection.exec_driver_sql("SELECT sqlite_version()").scalar()
+        except exc.OperationalError as error:
+            if not (isinstance(error.orig, Error) and is_denied(error.orig)):
+                raise
+            return dqlite_py.client.sqlite_version_info  # a write-only user cannot run the query
         return tuple(map(int, version.split(".")))
 
     def get_table_names(
