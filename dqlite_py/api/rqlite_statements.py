@@ -23,7 +23,8 @@ from dqlite_py.sql import values
 from dqlite_py.sql.keyspace import KEYSPACE
 from dqlite_py.sqlite.change_log import is_switch
 from dqlite_py.sqlite.columns import BLANK
-from dqlite_py.sqlite.statements import FULL, TOO_LARGE, refusal_by_new
+from dqlite_py.sqlite.dry_run import refusal_by_new
+from dqlite_py.sqlite.statements import FULL, TOO_LARGE
 
 SQL: Final = "/dqlite.v1.SQL/"
 EXECUTE: Final = SQL + "Execute"

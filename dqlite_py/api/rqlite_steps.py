@@ -14,7 +14,8 @@ from typing import Final, NamedTuple
 from dqlite_py import lexer
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.columns import BLANK
-from dqlite_py.sqlite.statements import ERROR, refusal_by_new
+from dqlite_py.sqlite.dry_run import refusal_by_new
+from dqlite_py.sqlite.statements import ERROR
 from dqlite_py.transaction_control import MAY_CONTROL, TOKEN, Control, control_of
 
 RANGE: Final = 25  # SQLITE_RANGE

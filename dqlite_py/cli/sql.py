@@ -146,7 +146,7 @@ class Shell:
         """
         first = first_transaction(text) if self._unmade else []
         if first:
-            from dqlite_py.sqlite.statements import refusal_by_new  # only here: it takes SQLite
+            from dqlite_py.sqlite.dry_run import refusal_by_new  # only here: it takes SQLite
 
             late_s = time.monotonic() + JUDGED_S
             said = ((one, ()) for one in first)

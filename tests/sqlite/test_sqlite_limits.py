@@ -18,7 +18,7 @@ from dqlite_py.sql.watchdog import watching
 from dqlite_py.sqlite import change_log, temporary_files
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.statements import Result, StatementError, Statements, look
-from dqlite_py.sqlite.supervisor import SUPERVISOR
+from dqlite_py.sqlite.supervisor import SUPERVISOR, StopReason
 from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.memory import available_bytes
@@ -96,6 +96,23 @@ def test_an_expression_without_a_jump_is_stopped_halfway(database: Database) -> 
     with pytest.raises(StatementError, match="took too long"):
         database.read(query)
     assert not reached
+
+
+def test_a_stopped_write_has_no_effect_even_if_sqlite_finishes_it(database: Database) -> None:
+    write(database, "CREATE TABLE late(a)")
+
+    def stop() -> None:
+        (execution,) = SUPERVISOR.running
+        execution.stop(StopReason.TIME)
+
+    def insert(session: Any) -> Result:
+        session.create_scalar_function("stop", stop, 0)
+        return run(session, "INSERT INTO late VALUES (stop())")
+
+    (result,) = execute(database, insert).results
+    assert isinstance(result, StatementError)
+    assert "took too long" in result.message
+    assert write(database, "SELECT count(*) FROM late").rows == [(0,)]
 
 
 def test_the_servers_own_statements_compile_no_view(database: Database) -> None:
