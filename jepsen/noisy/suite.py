@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import json
 import os
 import shutil
@@ -32,7 +33,7 @@ from jepsen.noisy.pressure import missing_pressure
 from jepsen.noisy.recovery import NotRecovered, recover
 from jepsen.noisy.report import latencies
 from jepsen.noisy.sandbox import PrivateLoopback
-from jepsen.run import OUTCOME_FILE, commit, keep_logs, results_directory, verdict
+from jepsen.run import OUTCOME_FILE, REPOSITORY, commit, keep_logs, results_directory, verdict
 
 MEMBERS = 3
 TENANT_RATE_PER_S = 10.0
@@ -64,6 +65,8 @@ def execute(options: Options, progress: Callable[[str], None]) -> dict[str, Any]
     directory = options.directory or results_directory() / "noisy" / title
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
+    # As in an installation; otherwise a lazy import would compile a module on the event loop.
+    compileall.compile_dir(REPOSITORY / "dqlite_py", quiet=2)
     with closing(Ledger.claim()) as ledger:
         suite = Suite(options, directory, ledger, progress)
         suite.run()

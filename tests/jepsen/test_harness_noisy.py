@@ -1,0 +1,69 @@
+"""The noisy-neighbour suite on real servers: a short version, the whole, and the control."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from jepsen.nodes import released
+from jepsen.noisy import sandbox
+from jepsen.noisy.phases import PHASES, QUIET
+from jepsen.run import OUTCOME_FILE, REPOSITORY
+
+pytestmark = pytest.mark.process
+
+SEED = 1
+SHORT = ("--seconds=1", "--rate=30", "--disk-mb=300")
+
+
+def run_suite(directory: Path, *flags: str) -> tuple[int, dict[str, Any]]:
+    if reason := sandbox.unavailable():
+        pytest.skip(reason)
+    command = [sys.executable, "-m", "jepsen", "noisy", f"--seed={SEED}", f"--out={directory}"]
+    with subprocess.Popen([*command, *flags], cwd=REPOSITORY) as suite:
+        try:
+            suite.wait()
+        finally:
+            suite.terminate()  # after a timeout, the suite still removes its servers and cgroups
+    return suite.returncode, json.loads((directory / OUTCOME_FILE).read_text())
+
+
+@pytest.mark.timeout(600)
+def test_etcd_requests_succeed_beside_all_attacks_and_on_full_disks(tmp_path: Path) -> None:
+    code, outcome = run_suite(tmp_path, *SHORT, "--phase=fill-by-inserts", "--phase=together")
+    assert (code, outcome["verdict"]) == (0, "valid")
+    assert [record["phase"] for record in outcome["phases"]] == [
+        QUIET,
+        "fill-by-inserts",
+        "together",
+    ]
+    assert outcome["etcd"]["together"]["requests"] > 30
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_etcd_requests_succeed_beside_each_attack(tmp_path: Path) -> None:
+    code, outcome = run_suite(tmp_path, "--seconds=5")
+    assert (code, outcome["verdict"]) == (0, "valid")
+    assert {record["phase"] for record in outcome["phases"]} == {QUIET, *PHASES}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("phase", "violation"), [("huge-rows", "out of memory"), ("fill-by-inserts", "server exited")]
+)
+def test_the_second_release_fails(phase: str, violation: str, tmp_path: Path) -> None:
+    try:
+        released.source(released.SECOND)
+    except released.NotInClone as reason:
+        pytest.skip(str(reason))
+    code, outcome = run_suite(tmp_path, *SHORT, f"--phase={phase}", "--product=dqlite-released")
+    assert (code, outcome["verdict"]) == (1, "violation")
+    (servers,) = (result for result in outcome["results"] if result["checker"] == "servers")
+    assert violation in servers["counts"]
