@@ -5,7 +5,6 @@ from __future__ import annotations
 import compileall
 import json
 import os
-import shutil
 import tempfile
 import time
 from collections.abc import Callable
@@ -63,8 +62,9 @@ def execute(options: Options, progress: Callable[[str], None]) -> dict[str, Any]
     """Run the suite inside the sandbox, and return the outcome that it also writes to a file."""
     title = f"{options.product}-{options.seed}"
     directory = options.directory or results_directory() / "noisy" / title
-    shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir(parents=True)
+    directory.mkdir(parents=True, exist_ok=True)
+    for name in (OUTCOME_FILE, *(f"{load}.jsonl" for load in LOADS)):
+        (directory / name).unlink(missing_ok=True)
     # As in an installation; otherwise a lazy import would compile a module on the event loop.
     compileall.compile_dir(REPOSITORY / "dqlite_py", quiet=2)
     with closing(Ledger.claim()) as ledger:
