@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 BACKLOG = 1024
 # libuv accepts one connection per descriptor and iteration. In a flood the loop is busy, and new
 # clients would wait behind a full accept queue, so each socket is watched through several.
-ACCEPTS_PER_ITERATION = 8
+ACCEPTS_PER_ITERATION = 64
 TICK_S = 1.0
 CANCEL_S = 1.0  # for handlers to end that are told to
 LAST_BYTES_S = 0.2  # for clients to take what was sent when the server stops
