@@ -22,6 +22,7 @@ from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.enrollment import EnrollmentFailed
 from dqlite_py.cluster.rotation import load_own
 from dqlite_py.cluster.tokens import Token
+from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused
 from dqlite_py.server.kind import KIND_FILE
 from dqlite_py.status.wording import printable
@@ -75,15 +76,20 @@ def rotate_ca(step: str, cert_dir: str, data_dir: str, endpoints: str) -> None:
     complete `token rotate` and `token forget` first.
     """
     directory, urls = CertificateDirectory(cert_dir), _urls(endpoints)
-    if not directory.is_managed or directory.has(PENDING_FILE):
+    _require_installed(directory)
+    if not directory.is_managed:
         raise StartRefused(reason=UNMANAGED.format(folder=printable(cert_dir)))
     token = _token(data_dir)
     is_witness = os.path.exists(os.path.join(data_dir, KIND_FILE))
     rotation = Rotation(directory, token, urls, witness=is_witness)
     with _explained(cert_dir), directory.locked():
         run = {TRUST: rotation.trust, REISSUE: rotation.reissue, FINISH: rotation.finish}[step]
+        was_rotating = len(directory.cas()) > 1
         members = run()
         new_ca = _name(directory.cas()[-1])
+    if step == FINISH and not was_rotating:
+        click.echo(f"No rotation is in progress on this machine. Its CA is '{new_ca}'.")
+        return
     # The request also makes each server close the connections of a removed CA at once.
     for status in members.statuses.values():
         _report([status.url], token, "certificate.rotate-ca", step=step, ca=new_ca)
@@ -160,7 +166,8 @@ def issue(
     target, directory = CertificateDirectory(output_dir or user), CertificateDirectory(cert_dir)
     if any(map(target.has, (CA_KEY_FILES[0], f"{PEER}.key"))):
         raise click.UsageError(f"{printable(target.folder)} holds a server's own certificates")
-    cas = directory.cas()
+    _require_installed(directory)
+    urls, cas = _urls(endpoints), directory.cas()
     ca = directory.ca(cas[-1] if directory.is_managed else cas[0])
     key = signing.new_key()
     certificate = ca.sign(signing.user_profile(user, timedelta(days=days)), key.public_key())
@@ -178,7 +185,7 @@ def issue(
     if directory.is_managed and len(cas) > 1:
         _warn(f"the new CA signed it, so it works where `{ROTATE} {TRUST}` has run")
     serial = f"{certificate.serial_number:x}"
-    _announce(_urls(endpoints), data_dir, target_user=user, serial=serial, expires=expires)
+    _announce(urls, data_dir, target_user=user, serial=serial, expires=expires)
 
 
 def _announce(urls: Sequence[str], data_dir: str, **fields: str) -> None:
@@ -211,7 +218,16 @@ def _report(urls: Sequence[str], token: Token, event: str, **fields: str) -> Non
 
 def _urls(endpoints: str) -> list[str]:
     parts = [part.strip().rstrip("/") for part in endpoints.split(",") if part.strip()]
-    return [part if "://" in part else f"https://{part}" for part in parts]
+    urls = [part if "://" in part else f"https://{part}" for part in parts]
+    return [str(Endpoint.parse("endpoints", url)) for url in urls]
+
+
+def _require_installed(directory: CertificateDirectory) -> None:
+    if directory.has(PENDING_FILE):
+        raise StartRefused(
+            reason=f"{printable(directory.folder)} holds placeholders, because no other server was "
+            "reachable; start the service, or run install.sh again"
+        )
 
 
 def _token(data_dir: str) -> Token:

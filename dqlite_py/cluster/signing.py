@@ -14,7 +14,13 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, RANDOM_CA_PREFIX, USER_UNIT, WITNESS_UNIT
+from dqlite_py.cluster.ca_names import (
+    DERIVED_CA_NAME,
+    PEER,
+    RANDOM_CA_PREFIX,
+    USER_UNIT,
+    WITNESS_UNIT,
+)
 from dqlite_py.cluster.tokens import Token
 from dqlite_py.records import dataclass
 from dqlite_py.system.tls.self_signed import subject_names
@@ -45,7 +51,7 @@ class Profile:
 
 def witness_profile(hosts: Sequence[str]) -> Profile:
     """Return the profile of a witness, which peer ports accept and client ports refuse."""
-    return Profile("witness", tuple(hosts), serves=True, unit=WITNESS_UNIT)
+    return Profile(PEER, tuple(hosts), serves=True, unit=WITNESS_UNIT)
 
 
 def user_profile(user: str, lifetime: timedelta) -> Profile:

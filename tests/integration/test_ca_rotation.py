@@ -22,7 +22,7 @@ from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.enrollment import EnrollmentFailed
 from dqlite_py.cluster.tokens import Token
 from jepsen.nodes.released import SECOND
-from tests.kit.etcdctl import etcdctl
+from tests.kit.etcdctl import FollowedCommand, etcdctl
 from tests.kit.pki import Authority
 from tests.kit.processes import eventually, run
 from tests.kit.products import Dqlite
@@ -125,6 +125,22 @@ def test_a_leaked_token_and_ca_key_do_not_yield_the_new_key(tmp_path: Path) -> N
             machine.restart()
         status = dqlite_py("status", f"--endpoints={first.url}", *tls_flags(first.certs))
         assert "rotat" not in status.err
+
+
+@pytest.mark.long
+def test_a_go_client_that_was_restarted_after_the_first_step_keeps_working(tmp_path: Path) -> None:
+    """etcdctl loads its TLS files with the library that Kubernetes and k3s use."""
+    with machines(tmp_path, 1) as (machine,):
+        install([machine])
+        assert "No rotation is in progress" in machine.step("finish").out
+        machine.step("trust")
+        flags = tls_flags(machine.certs)
+        with FollowedCommand(machine.url, *flags, "watch", "k", "--rev=1") as watch:
+            for step in STEPS:
+                machine.step(step)
+                assert etcdctl(machine.url, *flags, "put", "k", f"after-{step}")[0] == 0
+                watch.until(f"after-{step}")
+        assert b"closed the connections of a removed CA" in machine.server.log()
 
 
 @pytest.mark.long
@@ -299,7 +315,7 @@ def test_a_server_starts_after_a_crash_between_renaming_key_and_certificate(tmp_
 
 
 def test_steps_in_any_order_and_with_interruptions_complete_a_rotation(tmp_path: Path) -> None:
-    check_random_rotation(tmp_path, 1, servers=2, restart_share=0)
+    check_random_rotation(tmp_path, 2, servers=2, restart_share=0)
 
 
 @pytest.mark.long

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import socket
 from collections.abc import Iterator
@@ -163,9 +164,22 @@ def test_a_joiner_that_is_installed_first_fetches_the_ca_later(
         pending = joiner.certs / "certificates.pending"
         pending.write_text(pending.read_text().replace(joiner.url, founder.url))
         assert not is_served(founder, joiner.certs / "client")
+        assert "placeholders" in joiner.certificate("rotate-ca").err
         assert provision.main(["--resume", str(joiner.certs)]) is None
         assert is_served(founder, joiner.certs / "client")
         assert not pending.exists()
+
+
+def test_an_upgrade_lets_the_server_read_the_ca_key_but_not_the_client_key(tmp_path: Path) -> None:
+    if os.geteuid() != 0:
+        pytest.skip("changing the owner of a file needs root")
+    with machines(tmp_path, 1) as (machine,):
+        machine.derive()
+        before = machine.files()
+        assert machine.provision("--owner=nobody") is None
+        assert machine.files() == before
+        owners = [(machine.certs / name).owner() for name in ("ca.key", "client.key")]
+        assert owners == ["nobody", "root"]
 
 
 def test_a_users_certificate_is_bounded_private_and_no_peer(
@@ -193,6 +207,7 @@ def test_a_users_certificate_is_bounded_private_and_no_peer(
         [f"--user={'x' * 65}"],
         ["--user=../x"],
         ["--user=a", "--days=0"],
+        ["--user=a", "--days=1096"],
     ],
 )
 def test_invalid_requests_for_a_certificate_are_refused(founder: Machine, words: list[str]) -> None:
@@ -245,8 +260,8 @@ def test_every_client_is_authenticated_as_the_certificates_user(tmp_path: Path) 
             in run([*curl, f"{machine.url}/db/query?database=shop&q=SELECT+a+FROM+t"]).stdout
         )
         assert "denied" in run([*curl, f"{machine.url}/db/query?database=other&q=SELECT+1"]).stdout
-        files = "&".join(flag.removeprefix("--") for flag in tenant)
-        connection = driver.connect(f"{machine.url}/shop?{files}")
+        files = f"cafile={shop}/ca.crt&certfile={shop}/client.crt&keyfile={shop}/client.key"
+        connection = driver.connect(f"dqlite://{machine.address.client}/shop?{files}")
         assert connection.execute("SELECT a FROM t").fetchall() == [(7,)]
         connection.close()
         assert etcdctl(machine.url, *root, "user", "delete", "shop")[0] == 0
