@@ -69,17 +69,26 @@ def type_section(title: str, machines: Sequence[Root]) -> None:
             machines[number - 1].done("cd /tmp\n" + block.text)
 
 
+def use_released_program(machine: Root) -> None:
+    shutil.copytree(released_source(SECOND), machine.path / "opt/released").chmod(0o755)
+    (paths,) = machine.program.glob("lib/*/site-packages/tests.pth")
+    paths.write_text(paths.read_text().replace("/srv/dqlite_py", "/opt/released"))
+
+
+def test_the_script_installs_an_earlier_release(machine: Root) -> None:
+    machine.link_program()
+    use_released_program(machine)
+    machine.installed("--cluster-init")
+    assert can_write(machine, "/etc/dqlite-py/client")
+
+
 def test_a_released_installation_is_upgraded_and_its_token_revoked(machines: list[Root]) -> None:
     first, second, witness = machines
-    source = released_source(SECOND)
     script = subprocess.check_output(["git", "show", f"{SECOND}:install.sh"], cwd=REPOSITORY)
     roles = (f"--cluster-init --token {TOKEN}", JOIN, f"--witness {JOIN}")
     for machine, role in zip(machines, roles, strict=True):
-        shutil.copytree(source, machine.path / "opt/released")
-        (machine.path / "opt/released").chmod(0o755)
+        use_released_program(machine)
         (machine.path / "opt/released/install.sh").write_bytes(script)
-        (paths,) = machine.program.glob("lib/*/site-packages/tests.pth")
-        paths.write_text(paths.read_text().replace("/srv/dqlite_py", "/opt/released"))
         machine.done(f"INSTALL_DQLITE_PY_PROGRAM=/opt/dqlite-py sh /opt/released/install.sh {role}")
     first.done("cp -a /etc/dqlite-py /tmp/old")
     for machine in machines:

@@ -296,3 +296,11 @@ def test_a_founder_that_lost_its_files_takes_the_ca_of_its_cluster(tmp_path: Pat
         # Here the member that dials has another peer port, so the founder cannot reach it.
         assert "join with --server" in str(first.provision(f"--peer-url={first.peer_url}"))
         assert list(first.files()) == ["token"]
+
+
+def test_listed_servers_that_cannot_wait_derive_one_ca(tmp_path: Path) -> None:
+    with machines(tmp_path, 2) as cluster:
+        listed = ",".join(f"{machine.name}={machine.peer_url}" for machine in cluster)
+        for machine in cluster:
+            assert machine.provision(f"--initial-cluster={listed}") is None
+        assert cluster[0].files()["ca.key"] == cluster[1].files()["ca.key"]
