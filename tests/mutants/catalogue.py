@@ -9,6 +9,7 @@ from tests.mutants import (
     backup_recovery,
     backup_storage,
     bulkheads,
+    certificates,
     commit_time,
     concurrency,
     database,
@@ -47,6 +48,7 @@ CATALOGUE: Final[tuple[Mutant, ...]] = (
     *sql_caches.MUTANTS,
     *statement_limits.MUTANTS,
     *authentication.MUTANTS,
+    *certificates.MUTANTS,
     *concurrency.MUTANTS,
     *bulkheads.MUTANTS,
 )
