@@ -47,7 +47,7 @@ class ReplicaLimits:
     apply_batch_entries_max: int = 256
     applying_bytes_max: int = 8 << 20  # of committed entries that the core has handed over
     learners_max: int = 1
-    databases_max: int = 500  # an open file and 0.1 MB each, eight files and 1 MB while in use
+    databases_max: int = 500  # an open file and 0.1 MB each, nine files and 1 MB while in use
     pre_vote: bool = True
     check_bytes_per_s: int = 4 << 20  # of database files, in the background; 0: none
     check_pause_s: float = 24 * 3600.0  # after all of them

@@ -31,12 +31,14 @@ from dqlite_py.errors import (
     TooManyRequests,
     TransactionEnded,
 )
+from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import ReplicaPort, Session
 from dqlite_py.replica.scratch import Scratch
 from dqlite_py.replica.write_turns import Transaction
 from dqlite_py.sql import keys, values
 from dqlite_py.sql.access import own_write_applied, packed_caller, require_write
+from dqlite_py.sql.admission import tenant_of
 from dqlite_py.sql.clients import Looking
 from dqlite_py.sql.limits import SqlLimits, Work
 from dqlite_py.sql.machine import DEFECTS, Outcome, defect
@@ -64,7 +66,10 @@ _ID_BYTES: Final = 16
 class _Spooled:
     """An upload on the leader."""
 
-    def __init__(self, begin: pb.RestoreRequest.Begin, scratch: Scratch, page_size: int) -> None:
+    def __init__(
+        self, begin: pb.RestoreRequest.Begin, scratch: Scratch, page_size: int, tenant: Tenant
+    ) -> None:
+        self.tenant = tenant
         self.begin = begin
         self.scratch = scratch
         self.page_size = page_size
@@ -149,10 +154,12 @@ class Restores:
         page_size, _ = await databases.read(begin.database, _page_size)
         # Unless it has many free pages, the file is rebuilt at about its size.
         await self._replica.require_space(begin.size_bytes)
-        if len(self._uploads) >= UPLOADS_MAX:
+        tenant, free = tenant_of(caller, begin.database), UPLOADS_MAX - len(self._uploads)
+        of_user = sum(one.tenant.user == tenant.user for one in self._uploads.values())
+        if free <= 0 or (tenant.user and of_user >= free):  # a user leaves places to the others
             raise TooManyRequests
         self._discard(upload_id)
-        self._uploads[upload_id] = _Spooled(begin, databases.scratch(), page_size)
+        self._uploads[upload_id] = _Spooled(begin, databases.scratch(), page_size, tenant)
 
     async def _continue(
         self, upload_id: bytes, request: pb.RestoreRequest, caller: Caller | None
@@ -203,7 +210,7 @@ class Restores:
     async def _commit(self, upload: _Spooled, user: str) -> int:
         """Replace the database with the upload; return the new version."""
         limit_s = self._limits.statements_s + upload.size_bytes / _SLOWEST_BYTES_PER_S
-        work = upload.work = Work(0, limit_s)
+        work = upload.work = Work(0, limit_s, tenant=upload.tenant.name)
         image = Image(upload.scratch, work.is_over, work)
 
         def prepare() -> int:

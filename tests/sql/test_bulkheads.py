@@ -18,6 +18,7 @@ from dqlite_py.loop.aside import Aside
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import admission, short, writer_shares
+from dqlite_py.sql.restore import UPLOADS_MAX
 from dqlite_py.sqlite import uncommitted
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenes import isolate, leader_of, others_than, put, put_many, slow_down
@@ -220,6 +221,23 @@ def test_a_user_with_many_writes_does_not_keep_another_waiting(
         order, _ = await answer_to(leader, request, BOB)
         assert len(order) == 101
         assert order.index("bob") < 10
+
+    play_sql(tmp_path, scene)
+
+
+def test_one_user_gets_half_of_the_places_for_restores(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = sql_leader(cluster)
+        enable_users(leader)
+        begin = pb.RestoreRequest(begin=pb.RestoreRequest.Begin(database=NAME, size_bytes=4096))
+        uploads = [leader.sql.restores.upload() for _ in range(UPLOADS_MAX + 1)]
+        steps = [upload.step(begin, ANN) for upload in uploads[1:]]
+        refused = count_refused(await asyncio.gather(*steps, return_exceptions=True))
+        assert refused == UPLOADS_MAX // 2
+        await uploads[0].step(begin, BOB)
+        assert uploads[0].open
+        for upload in uploads:
+            await upload.abort()
 
     play_sql(tmp_path, scene)
 
