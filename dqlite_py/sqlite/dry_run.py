@@ -9,8 +9,8 @@ from typing import Final
 
 import apsw
 
-from dqlite_py.sqlite.connection_state import ANYBODYS, ConnectionState
-from dqlite_py.sqlite.statements import Parameters, StatementError, Statements
+from dqlite_py.sqlite.connection_state import ConnectionState
+from dqlite_py.sqlite.statements import ANYBODYS, Parameters, StatementError, Statements
 
 # --- before there is a database -------------------------------------------------------------------
 # A newer server might know a function or a module, but nothing of a database that is empty.
