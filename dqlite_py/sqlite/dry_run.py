@@ -12,7 +12,6 @@ import apsw
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.statements import ANYBODYS, Parameters, StatementError, Statements
 
-# --- before there is a database -------------------------------------------------------------------
 # A newer server might know a function or a module, but nothing of a database that is empty.
 _IN_VAIN: Final = re.compile(
     r"syntax error|unrecognized token|incomplete input|^no such (?:table|column):|already exists"
