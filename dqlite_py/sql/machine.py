@@ -38,6 +38,8 @@ from dqlite_py.sqlite.touched import NONE, Tables, joined
 log = logging.getLogger(__name__)
 
 RESULT_BYTES_MAX: Final = 2 << 20  # of one request; clients' gRPC takes 4 MiB
+# How far a change feed may take a database past its quota. A feed of the default size fits.
+FEED_ALLOWANCE_BYTES: Final = 2 * change_log.KEPT_BYTES
 
 _NO_TURN: Final = nullcontext()
 _OWN_NOTE: Final = SQLITE_VERSION.encode()
@@ -236,8 +238,8 @@ class SqlMachine:
         finally:  # what is refused shares its transaction with others, too
             statements.forget_settings()
         if writes and self._quota_bytes:
-            # Of the log of changes a user can delete nothing, and what deletes writes there, too.
-            require_quota(session, self._quota_bytes, before_bytes + statements.log_bytes)
+            feed_bytes, deletes = statements.log_bytes, self.intent.only_deletes
+            require_quota(session, self._quota_bytes, before_bytes, feed_bytes, deletes=deletes)
         return Outcome(response, writes, tables)
 
     def mark(self) -> tuple[bool, Tables]:
@@ -319,15 +321,29 @@ def size_bytes(session: Session) -> int:
     return int(next(iter(session.execute(query)))[0])
 
 
-def require_quota(session: Session, quota_bytes: int, before_bytes: int) -> None:
+def require_quota(
+    session: Session,
+    quota_bytes: int,
+    before_bytes: int,
+    feed_growth_bytes: int = 0,
+    *,
+    deletes: bool = False,
+) -> None:
     """Raise StatementError if the database has outgrown its quota, and is larger than before.
 
-    Idempotency records do not count.
+    Idempotency records do not count. The change feed may pass the quota by FEED_ALLOWANCE_BYTES,
+    and further if the transaction only ``deletes``, so that a full database can be emptied.
     """
     if not quota_bytes or (after_bytes := size_bytes(session)) <= max(quota_bytes, before_bytes):
         return
-    if after_bytes - keys.stored_bytes(session) > quota_bytes:
-        raise refusal(FULL, f"the database may have {quota_bytes} bytes")
+    excess_bytes = after_bytes - keys.stored_bytes(session) - quota_bytes
+    if excess_bytes <= 0:
+        return
+    limit = f"the database may have {quota_bytes} bytes"
+    if after_bytes > before_bytes + feed_growth_bytes:
+        raise refusal(FULL, limit)
+    if excess_bytes > FEED_ALLOWANCE_BYTES and not deletes:
+        raise refusal(FULL, f"{limit}; its change feed is too large (PRAGMA change_log)")
 
 
 def refusal(code: int, message: str) -> StatementError:

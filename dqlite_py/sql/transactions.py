@@ -344,12 +344,13 @@ class Transactions:
             try:
                 statements = Statements(session, is_late=bool, result_bytes_max=0, may_write=True)
                 statements.end()
+                machine = found.held.machine
+                assert isinstance(machine, SqlMachine)
                 if found.writes:
-                    before_bytes = database.size_bytes + statements.log_bytes
-                    require_quota(session, database.quota_bytes, before_bytes)
+                    sizes = database.quota_bytes, database.size_bytes, statements.log_bytes
+                    require_quota(session, *sizes, deletes=machine.intent.only_deletes)
                 if found.tables is None:
-                    assert isinstance(found.held.machine, SqlMachine)
-                    found.held.machine.see_schema(session)
+                    machine.see_schema(session)
                 if found.key:
                     keys.store(session, found.key, database.newest_frames, b"", b"", found.user)
             except DEFECTS as error:

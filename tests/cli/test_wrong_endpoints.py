@@ -9,9 +9,9 @@ from contextlib import ExitStack, closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
-from types import SimpleNamespace
 from typing import cast
 
+import apsw
 import pytest
 
 from dqlite_py.backup import archive
@@ -122,8 +122,9 @@ def test_a_port_that_never_answers(silent: str, capsys: pytest.CaptureFixture[st
 
 
 def test_who_meets_a_quota_hears_how_to_have_more() -> None:
-    full = cast(Session, SimpleNamespace(execute=lambda _: iter([(9_000,)])))
-    with pytest.raises(StatementError) as refused:
-        require_quota(full, 5_000, 0)
+    with closing(apsw.Connection(":memory:")) as full:
+        full.execute("CREATE TABLE t AS SELECT zeroblob(9000)")
+        with pytest.raises(StatementError) as refused:
+            require_quota(cast(Session, full), 5_000, 0)
     [target] = parse_endpoints("127.0.0.1:1")
     assert "`.quota NAME BYTES`" in advised(refused.value.message, target).message
