@@ -44,9 +44,13 @@ def _key_range(message: Any) -> Fields:
     return {name: key.decode(errors="backslashreplace") for name, key in keys.items()}
 
 
+def _enum_name(enum: Any, number: int) -> str:
+    """Return the lower-case name of a protobuf enum's value; a client may send any number."""
+    return str(enum.Name(number)).lower() if number in enum.values() else "invalid"
+
+
 def _granted(request: Any) -> Fields:
-    kinds = {number: name.lower() for name, number in auth_pb2.Permission.Type.items()}
-    kind = kinds.get(request.perm.permType, "invalid")
+    kind = _enum_name(auth_pb2.Permission.Type, request.perm.permType)
     return {"role": request.name, "permission": kind, **_key_range(request.perm)}
 
 
@@ -63,7 +67,12 @@ def _alarm(request: Any) -> Fields | None:
     if request.action == rpc.AlarmRequest.GET:
         return None
     is_raised = request.action == rpc.AlarmRequest.ACTIVATE
-    return {"member": f"{request.memberID:x}", "alarm": request.alarm, "raised": is_raised}
+    alarm = _enum_name(rpc.AlarmType, request.alarm)
+    return {"member": f"{request.memberID:x}", "alarm": alarm, "raised": is_raised}
+
+
+def _downgrade(request: Any) -> Fields:
+    return {"action": _enum_name(rpc.DowngradeRequest.DowngradeAction, request.action)}
 
 
 def _restored(response: Any) -> Outcome | None:
@@ -109,7 +118,7 @@ EVENTS: Final[Mapping[str, Event | None]] = {
     ),
     "Maintenance/Alarm": Event("alarm.change", _alarm),
     "Maintenance/Defragment": Event("member.defragment"),
-    "Maintenance/Downgrade": Event("cluster.downgrade", _copied(action="action")),
+    "Maintenance/Downgrade": Event("cluster.downgrade", _downgrade),
     "Maintenance/Snapshot": Event("snapshot.download"),
     "Admin/Snapshot": Event("snapshot.download"),
     "SQL/CreateDatabase": Event("database.create", _QUOTA),
