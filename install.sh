@@ -1064,6 +1064,7 @@ tell_what_next() {
     fi
     if [ -n "$signs" ]; then
         say "Clients use $client://$host:2379 with ca.crt, client.crt and client.key in $settings."
+        say "That key has full access. For an application, see 'dqlite-py certificate issue --help'."
     else
         say "Clients use $client://$host:2379."
     fi

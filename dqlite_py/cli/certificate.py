@@ -33,14 +33,18 @@ F = TypeVar("F", bound=Callable[..., Any])
 MAX_DAYS: Final = 1095
 MAX_USER_BYTES: Final = 64  # of a common name (RFC 5280)
 ROTATE: Final = "dqlite-py certificate rotate-ca"
-NEXT_STEPS: Final = {
+CLIENT_STEPS: Final = {  # a witness has no clients
     TRUST: "Restart k3s and other clients on this machine, so that they load {ca_file}. Give "
-    "that file to remote clients, and issue new certificates to users.\n"
-    f"When all machines and clients have it, run `{ROTATE} {REISSUE}` on each machine.",
-    REISSUE: "Copies of this machine's client.crt and client.key are outdated: replace them.\n"
-    f"When all machines and clients use the new CA, run `{ROTATE} {FINISH}` on each machine.",
-    FINISH: "This machine refuses certificates of the old CA. Restart k3s and other clients "
-    "once more, so that they stop trusting it.",
+    "that file to remote clients, and issue new certificates to users.",
+    REISSUE: "Copies of this machine's client.crt and client.key are outdated: replace them.",
+    FINISH: "Restart k3s and other clients once more, so that they stop trusting the old CA.",
+}
+NEXT_STEPS: Final = {
+    TRUST: "When all machines and clients trust the new CA, "
+    f"run `{ROTATE} {REISSUE}` on each machine.",
+    REISSUE: "When all machines and clients use the new CA, "
+    f"run `{ROTATE} {FINISH}` on each machine.",
+    FINISH: "This machine refuses certificates of the old CA.",
 }
 UNMANAGED: Final = (
     "{folder} has no CA that install.sh created; name its directory with --cert-dir. With your own "
@@ -103,7 +107,9 @@ def rotate_ca(step: str, cert_dir: str, data_dir: str, endpoints: str) -> None:
             "the token is still the one that the old CA derives from. If it has leaked, its holder "
             "can fetch the new CA's key: change the token, and then rotate the CA again"
         )
-    click.echo(NEXT_STEPS[step].format(ca_file=directory.path(CA_FILE)))
+    if not is_witness:
+        click.echo(CLIENT_STEPS[step].format(ca_file=directory.path(CA_FILE)))
+    click.echo(NEXT_STEPS[step])
 
 
 @command.command("status")
