@@ -8,6 +8,7 @@ from __future__ import annotations
 import codecs
 import gzip
 import math
+import sys
 import time
 import zlib
 from collections.abc import AsyncIterator, Iterator
@@ -37,6 +38,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import values
 from dqlite_py.sqlite.guard import TEXT_BYTES_MAX
 from dqlite_py.sqlite.statements import BUSY_SNAPSHOT, FULL, StatementError
+from dqlite_py.sqlite.supervisor import SUPERVISOR
 from dqlite_py.transaction_control import control_of
 
 FILE_HEAD: Final = b"SQLite format 3\0"
@@ -49,6 +51,10 @@ NO_COMMIT: Final = (
 TOO_LONG: Final = (
     f"a statement of the dump is longer than {STATEMENT_BYTES_MAX >> 20} MiB, or a quote is not "
     "closed. Nothing was loaded"
+)
+TOO_MUCH_MEMORY: Final = (
+    "a statement of the dump needs more than half of --sql-memory-limit, or a quote is not closed. "
+    "Nothing was loaded: send a SQLite database file instead"
 )
 WRITTEN_MEANWHILE: Final = (
     "another client wrote to the database during the load. Nothing was loaded: pause other writers "
@@ -105,6 +111,8 @@ class Upload:
             text = text[start:]
             if len(text) > STATEMENT_BYTES_MAX:
                 raise Refused(Code.INVALID_ARGUMENT, TOO_LONG)
+            if sys.getsizeof(text) > SUPERVISOR.budget_bytes // 2:  # it is copied several times
+                raise Refused(Code.INVALID_ARGUMENT, TOO_MUCH_MEMORY)
         if not lexer.is_empty(text):
             yield text.strip()
 

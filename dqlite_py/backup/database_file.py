@@ -5,21 +5,24 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 from contextlib import closing
+from itertools import islice
 from typing import Final
 
 import apsw
 
 from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.connection_state import ConnectionState
-from dqlite_py.sqlite.costs import VALUE_BYTES_MAX
-from dqlite_py.sqlite.guard import Guard
+from dqlite_py.sqlite.costs import TOKENS, VALUE_BYTES_MAX, schema_text_bytes
+from dqlite_py.sqlite.guard import TEXT_BYTES_MAX, Guard
 from dqlite_py.sqlite.statements import ERROR, StatementError, Statements
+from dqlite_py.sqlite.supervisor import SUPERVISOR
 
 STATEMENT_BYTES_MAX: Final = 2 * VALUE_BYTES_MAX + (1 << 20)  # the largest row, in hexadecimal
 WRITABLE_SCHEMA: Final = re.compile(
     rf"{BLANK}pragma\s+writable_schema\s*=\s*(\w+)\s*;?", re.IGNORECASE | re.DOTALL
 )
 _PROGRESS_STEPS: Final = 20_000
+_TOKEN_BYTES: Final = 64  # of memory, about, to analyze one token of a statement
 
 
 def vacuum_into(source: str, target: str, is_cancelled: Callable[[], bool]) -> None:
@@ -67,9 +70,36 @@ def apply_dump(
 def _apply(connection: apsw.Connection, sql: str, is_cancelled: Callable[[], bool]) -> None:
     if pragma := WRITABLE_SCHEMA.fullmatch(sql):
         connection.execute(f"PRAGMA writable_schema={pragma[1]}")
+        _load_schema(connection)
         return
+    tokens_max = SUPERVISOR.budget_bytes // _TOKEN_BYTES
+    if len(sql) > TEXT_BYTES_MAX and any(islice(TOKENS.finditer(sql), tokens_max, None)):
+        raise _too_big(f"a statement has more than {tokens_max} tokens: split it")
     statements = Statements(connection, is_late=is_cancelled, result_bytes_max=0, savepoints=True)
     statements.run(sql, take=_discard)
+    touched = statements.touched()
+    if touched.is_savepoint or "sqlite_master" in touched.names:
+        _load_schema(connection)
+
+
+def _load_schema(connection: apsw.Connection) -> None:
+    """Check definitions that the dump may have written directly, within the memory budget."""
+    guard = Guard.of(connection)
+    guard.limits.supervise_checks(None)
+    try:
+        if schema_text_bytes(connection) > SUPERVISOR.schema_bytes_max:
+            raise _too_big(f"the schema has more than {SUPERVISOR.schema_bytes_max >> 20} MiB")
+        guard.see_schema(connection)
+    except MemoryError:
+        raise _too_big("the schema needs too much memory") from None
+    finally:
+        guard.limits.end()
+    if guard.limits.too_deep:
+        raise _too_big("the views, triggers or generated columns are nested too deeply")
+
+
+def _too_big(message: str) -> StatementError:
+    return StatementError(code=apsw.SQLITE_TOOBIG, message=message, statement=0, offset=-1)
 
 
 def _discard(_columns: object, rows: Iterable[object]) -> None:

@@ -18,6 +18,7 @@ from dqlite_py.sqlite.costs import (
     SchemaCosts,
     longest_literal,
     schema_objects,
+    schema_text_bytes,
     value_size,
 )
 from dqlite_py.sqlite.functions import Caller
@@ -42,8 +43,9 @@ class ConnectionLimits:
         self._checks_excerpts = False
         self._schema = SchemaCosts(())
         self._schema_token: int | None = None  # ``_schema`` is rebuilt when it changes
+        self._schema_text_bytes = 0
         self._depth = SchemaDepth()
-        self.is_schema_too_deep = False
+        self.too_deep: frozenset[str] = frozenset()  # tables and views; see ``nesting``
         self._unmeasured_bytes = 0
         self._is_restricted = False
         self.execution: Execution | None = None
@@ -54,10 +56,9 @@ class ConnectionLimits:
         if token != self._schema_token:
             objects = list(schema_objects(self._connection))
             self._schema = SchemaCosts(objects, self._schema)
-            self.is_schema_too_deep = self._depth.exceeds(
-                (kind, name, sql) for kind, name, _, sql in objects if kind != "index"
-            )
+            self.too_deep = self._depth.too_deep(objects)
             self.functions.install(self._schema.replaced)
+            self._schema_text_bytes = schema_text_bytes(self._connection)
             self._schema_token = token
 
     def with_checks(self, sql: str) -> str:
@@ -164,5 +165,6 @@ class ConnectionLimits:
             self._connection.execute(f"SELECT {serial}, {number} LIMIT 0")
 
     def schema_bytes(self) -> int:
-        """Return how much memory the connection's parsed schema takes."""
-        return self._connection.status(apsw.SQLITE_DBSTATUS_SCHEMA_USED)[0]
+        """Return the size of the parsed schema, or of its text when last seen if that is more."""
+        parsed_bytes = self._connection.status(apsw.SQLITE_DBSTATUS_SCHEMA_USED)[0]
+        return max(parsed_bytes, self._schema_text_bytes)

@@ -10,11 +10,19 @@ limit. See docs/decisions/0019-statement-limits.md for the measurements.
 from __future__ import annotations
 
 import re
+from array import array
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import isqrt
 from typing import Any, Final, NamedTuple
 
-from dqlite_py.sqlite.parameters import COMMENT, ID_CHARACTER, QUOTED, VARIABLE, Numbering
+from dqlite_py.sqlite.parameters import (
+    COMMENT,
+    ID_CHARACTER,
+    QUOTED,
+    VARIABLE,
+    Numbering,
+    deduplicated,
+)
 
 VALUE_BYTES_MAX: Final = 48 << 20  # of one value or row; an entry of the log holds no more
 SHORT_PATTERN_BYTES: Final = 64  # a pattern up to this size can be matched against any value
@@ -116,7 +124,7 @@ class CostlyCalls:
         self._names: dict[int, str] = {}
         tokens = tokens_of(sql)
         numbering = Numbering()
-        numbers = {at: numbering.add(word) for at, word in enumerate(tokens) if _is_bound(word)}
+        numbers = array("q", (numbering.add(word) if _is_bound(word) else 0 for word in tokens))
         for name, start, is_operator in _arguments(tokens):
             self._calls.add((name, _operand(tokens, start, numbers, is_operator=is_operator)))
         for _, operand in self._calls:
@@ -187,7 +195,7 @@ def longest_literal(sql: str) -> int:
 
 def tokens_of(sql: str) -> list[str]:
     """Return the tokens of a text as SQLite splits it, without blanks and comments."""
-    return [found[1] for found in TOKENS.finditer(sql) if found[1]]
+    return deduplicated(found[1] for found in TOKENS.finditer(sql) if found[1])
 
 
 def _is_bound(word: str) -> bool:
@@ -225,7 +233,7 @@ def _is_operator(tokens: Sequence[str], at: int) -> bool:
 
 
 def _operand(
-    tokens: Sequence[str], start: int, numbers: Mapping[int, int], *, is_operator: bool
+    tokens: Sequence[str], start: int, numbers: Sequence[int], *, is_operator: bool
 ) -> Operand | None:
     """Return the expression at ``start`` if it is made of constants, or None if it is not."""
     size_bytes, parameters, depth, expects_term = 0, [], 0, True
@@ -237,7 +245,7 @@ def _operand(
             continue
         elif expects_term:
             expects_term = False
-            if start + at in numbers:
+            if _is_bound(word):
                 parameters.append(numbers[start + at])
             elif word[-1] == "'" or word.lower() == "null":
                 size_bytes += value_size(word) - 2
@@ -306,6 +314,12 @@ def _of_definition(sql: str) -> Allowance:
     if len(sql) > _LONG_TEXT_BYTES:
         return allowance.joined(Allowance(literal_bytes=longest_literal(sql)))
     return allowance
+
+
+def schema_text_bytes(connection: Any) -> int:
+    """Return the size of all definitions, whose comments and parentheses take no parsed memory."""
+    query = "SELECT total(octet_length(sql) + octet_length(name)) FROM main.sqlite_schema"
+    return int(connection.execute(query).fetchall()[0][0])
 
 
 def schema_objects(connection: Any) -> Iterable[tuple[str, str, str, str]]:

@@ -7,16 +7,19 @@ wrapped in a check of the number of matches. SQLite does not allow them in views
 from __future__ import annotations
 
 import re
+from array import array
 from collections.abc import Container
 from typing import Final
 
 import apsw
 
-from dqlite_py.sqlite.costs import TOKENS
+from dqlite_py.sqlite.costs import TOKENS, tokens_of
+from dqlite_py.sqlite.parameters import deduplicated
 
 MATCHES_MAX: Final = 20_000  # in one row: three seconds for snippet()
 _COPIED_BYTES_MAX: Final = 1 << 34  # both copy their whole result for each match that they mark
 _FUNCTIONS: Final = ("snippet", "highlight")
+_MAY_CALL: Final = re.compile(r'(?:snippet|highlight)["`\]]?[\s\ufeff]*+(?:\(|--|/\*)')
 _CHECK: Final = "fts5_check_matches"
 _REWRITABLE: Final = ("select", "with", "values", "insert", "replace", "update", "delete")
 _BEFORE_TABLE: Final = frozenset(
@@ -47,27 +50,30 @@ def _check(api: apsw.FTS5ExtensionApi, /, *_values: object) -> int:
 def with_checks(sql: str, older_tables: Container[str]) -> str:
     """Return the statement with a check before each call. FTS3 and FTS4 tables need none."""
     lowered = sql.lower()
-    if "snippet" not in lowered and "highlight" not in lowered:
+    if ("snippet" not in lowered and "highlight" not in lowered) or not _MAY_CALL.search(lowered):
         return sql
-    tokens = [found for found in TOKENS.finditer(sql) if found[1]]
-    words = [found[1].strip('"`[]').lower() if found[1][0] != "'" else "'" for found in tokens]
+    tokens = tokens_of(sql)
+    words = deduplicated(
+        token.strip('"`[]').lower() if token[0] != "'" else "'" for token in tokens
+    )
     if not _is_rewritable(words):
         return sql
+    starts = array("I", (found.start() for found in TOKENS.finditer(sql) if found[1]))
     insertions: list[tuple[int, str]] = []
     open_calls: list[int | None] = []  # for each open parenthesis: the token of its call's name
-    for at, found in enumerate(tokens):
-        if found[1] == "(":
+    for at, text in enumerate(tokens):
+        if text == "(":
             table_end = at + (3 if words[at + 2 : at + 3] == ["."] else 1)
             is_call = at > 1 and words[at - 1] in _FUNCTIONS and words[at - 2] not in _BEFORE_TABLE
             is_call = is_call and words[table_end + 1 : table_end + 2] == [","]
             open_calls.append(at - 1 if is_call and words[table_end] not in older_tables else None)
-        elif found[1] == ")" and open_calls and (name := open_calls.pop()) is not None:
+        elif text == ")" and open_calls and (name := open_calls.pop()) is not None:
             if words[at + 1 : at + 3] == ["as", "("]:
                 continue  # the columns of a CTE
             table = tokens[name + 2 : name + (5 if words[name + 3] == "." else 3)]
-            check = f"{_CHECK}({''.join(part[1] for part in table)})"
-            insertions.append((tokens[name].start(), f"{_MARK}CASE{_MARK}WHEN {check}{_MARK}THEN "))
-            insertions.append((found.end(), _END))
+            check = f"{_CHECK}({''.join(table)})"
+            insertions.append((starts[name], f"{_MARK}CASE{_MARK}WHEN {check}{_MARK}THEN "))
+            insertions.append((starts[at] + 1, _END))
     pieces, end = [], 0
     for offset, text in sorted(insertions):
         pieces += [sql[end:offset], text]

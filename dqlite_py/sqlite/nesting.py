@@ -7,9 +7,12 @@ about 500 bytes of C stack for each level. A stack overflow would end the proces
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from dqlite_py.sqlite.costs import tokens_of
@@ -20,7 +23,12 @@ SCHEMA_DEPTH_MAX: Final = 9000
 # The authorizer is asked at least once for each level, and once for each column of an UPDATE.
 WRITES_MAX: Final = 2100
 _EXPRESSION_DEPTH_MAX: Final = 1000  # SQLite's own limit
-_SEPARATORS: Final = frozenset((",", ";", "union", "except", "intersect"))
+_COMPOUNDS: Final = frozenset(("union", "except", "intersect"))
+_SEPARATORS: Final = _COMPOUNDS | {",", ";"}
+# SQLite recurses through the terms of a compound SELECT with about 930 bytes for each. It does the
+# same for the rows of a VALUES clause with a window function, and has no limit for their number.
+_TERM_DEPTH: Final = 2
+_MAY_HAVE_WINDOW: Final = re.compile(r"\)[\s\ufeff]*+(?:over\b|--|/\*)")
 _NO_QUOTES: Final = str.maketrans("", "", "\"'`[]")
 _DEFINES: Final = ("as", "materialized")  # before the body of a CTE or a generated column
 
@@ -33,28 +41,34 @@ def is_too_deep(sql: str) -> bool:
     levels = lowered.count("select") + lowered.count("values") + 1
     if "create" in lowered:  # SQLite compiles the generated columns of a new table at once
         levels += lowered.count("as")
-    return (
-        levels * _EXPRESSION_DEPTH_MAX > STATEMENT_DEPTH_MAX
-        and _depth(tokens_of(lowered)) > STATEMENT_DEPTH_MAX
-    )
+    is_flat = levels * _EXPRESSION_DEPTH_MAX <= STATEMENT_DEPTH_MAX
+    if is_flat and not ("over" in lowered and _MAY_HAVE_WINDOW.search(lowered)):
+        return False
+    return _depth(tokens_of(lowered)) > STATEMENT_DEPTH_MAX
+
+
+def is_compound(sql: str) -> bool:
+    """Return whether a statement has a compound SELECT or a VALUES clause."""
+    return not _COMPOUNDS.union(("values",)).isdisjoint(tokens_of(sql.lower()))
 
 
 class _Group:
     """An open parenthesis."""
 
-    __slots__ = ("child_depth", "depth", "is_definition", "operators")
+    __slots__ = ("child_depth", "depth", "is_definition", "operators", "terms")
 
     def __init__(self, *, is_definition: bool) -> None:
         self.is_definition = is_definition
         self.depth = 0  # of its deepest finished item
         self.operators = self.child_depth = 0  # of its current item
+        self.terms = 0  # that SQLite nests in each other, although they stand side by side
 
     def end_item(self) -> int:
         """Finish the current item, and return the depth of the group so far."""
         own_depth = min(self.operators, _EXPRESSION_DEPTH_MAX)
         self.depth = max(self.depth, own_depth + self.child_depth)
         self.operators = self.child_depth = 0
-        return self.depth
+        return self.depth + self.terms * _TERM_DEPTH
 
 
 def _depth(tokens: Sequence[str]) -> int:
@@ -64,8 +78,10 @@ def _depth(tokens: Sequence[str]) -> int:
     side. Definitions can refer to each other, so their depths add up.
     """
     groups, definitions_depth, previous = [_Group(is_definition=False)], 0, ""
+    nests_rows = "over" in tokens and (")", "over") in pairwise(tokens)
     for word in tokens:
         if word == "(":
+            groups[-1].terms += nests_rows and previous in (",", "over")
             groups.append(_Group(is_definition=previous in _DEFINES))
         elif word == ")" and len(groups) > 1:
             closed = groups.pop()
@@ -75,6 +91,7 @@ def _depth(tokens: Sequence[str]) -> int:
                 groups[-1].child_depth = max(groups[-1].child_depth, closed.end_item() + 1)
         elif word in _SEPARATORS:
             groups[-1].end_item()
+            groups[-1].terms += word in _COMPOUNDS
         elif word[0] not in "0123456789'?:@$":
             groups[-1].operators += 1
         previous = word
@@ -83,7 +100,9 @@ def _depth(tokens: Sequence[str]) -> int:
 
 class _Object(NamedTuple):
     depth: int
-    names: frozenset[str]  # every word of a view, any of which may name a view or a table
+    names: frozenset[
+        str
+    ]  # every word of a view or a trigger, any of which may name a view or a table
 
 
 class SchemaDepth:
@@ -92,24 +111,38 @@ class SchemaDepth:
     def __init__(self) -> None:
         self._objects: dict[int, _Object] = {}  # by the hash of the text; of the last schema only
 
-    def exceeds(self, definitions: Iterable[tuple[str, str, str]]) -> bool:
-        """Return whether a schema is too deep, given the type, name and SQL of its objects."""
-        definitions = list(definitions)
-        if sum(len(sql) for _, _, sql in definitions) <= SCHEMA_DEPTH_MAX:
-            return False
+    def too_deep(self, definitions: Sequence[tuple[str, str, str, str]]) -> frozenset[str]:
+        """Return the tables and views that no statement can use, for ``names_any``.
+
+        ``definitions`` has the type, name, table and SQL of the schema's objects.
+        """
+        if sum(len(sql) for *_, sql in definitions) <= SCHEMA_DEPTH_MAX:
+            return frozenset()
         known, self._objects = self._objects, {}
         objects: dict[str, _Object] = {}
-        triggers: list[_Object] = []
-        for kind, name, sql in definitions:
+        triggers: list[tuple[str, _Object]] = []
+        for kind, name, table, sql in definitions:
+            if kind == "index":
+                continue
             analyzed = self._objects[hash(sql)] = known.get(hash(sql)) or _analyze(kind, sql)
             if kind == "trigger":
-                triggers.append(analyzed)
-            else:
-                key = _key(name)
-                other = objects.get(key, _Object(0, frozenset()))
+                triggers.append((_key(table), analyzed))
+            elif other := objects.get(key := _key(name)):
                 objects[key] = _Object(other.depth + analyzed.depth, other.names | analyzed.names)
-        too_deep_trigger = any(trigger.depth > STATEMENT_DEPTH_MAX for trigger in triggers)
-        return too_deep_trigger or _longest_chain(objects) > SCHEMA_DEPTH_MAX
+            else:
+                objects[key] = analyzed
+        depths = _chain_depths(objects)
+        names = frozenset(name for name, depth in depths.items() if depth > SCHEMA_DEPTH_MAX)
+        return names.union(
+            table
+            for table, trigger in triggers
+            if trigger.depth > STATEMENT_DEPTH_MAX or not names.isdisjoint(trigger.names)
+        )
+
+
+def names_any(sql: str, names: AbstractSet[str]) -> bool:
+    """Return whether a statement may refer to one of the names from ``SchemaDepth.too_deep``."""
+    return not names.isdisjoint(map(_key, tokens_of(sql)))
 
 
 def _key(name: str) -> str:
@@ -119,22 +152,47 @@ def _key(name: str) -> str:
 
 def _analyze(kind: str, sql: str) -> _Object:
     tokens = tokens_of(sql.lower())
-    return _Object(_depth(tokens), frozenset(map(_key, tokens) if kind == "view" else ()))
+    return _Object(_depth(tokens), frozenset(() if kind == "table" else map(_key, tokens)))
 
 
-def _longest_chain(objects: dict[str, _Object]) -> int:
-    """Return the largest sum of depths along references, or the sum of all that are in cycles."""
+def _chain_depths(objects: Mapping[str, _Object]) -> dict[str, int]:
+    """Return the largest sum of depths along the references of each object.
+
+    References can seem to form cycles, for example when a column is named like a view. A chain may
+    then pass through all objects that are in or between cycles, so their depths add up.
+    """
     graph = {
-        name: {word for word in found.names if word in objects} - {name}
+        name: (objects.keys() & found.names) - {name}
         for name, found in objects.items()
+        if found.names
     }
-    sorter, depths = TopologicalSorter(graph), dict[str, int]()
-    with suppress(CycleError):  # what is in a cycle, or refers to one, never becomes ready
+    depths = {name: found.depth for name, found in objects.items()}
+
+    def extend_chains(names: Iterable[str]) -> None:
+        for name in names:
+            depths[name] += max((depths[other] for other in graph.get(name, ())), default=0)
+
+    below_cycles = _sorted_up_to_cycles(graph)
+    extend_chains(below_cycles)
+    referrers = {name: set[str]() for name in graph.keys() - below_cycles}
+    for name in referrers:
+        for other in graph[name] & referrers.keys():
+            referrers[other].add(name)
+    above_cycles = _sorted_up_to_cycles(referrers)
+    cyclic = referrers.keys() - above_cycles
+    exits = (depths[other] for name in cyclic for other in graph[name] if other not in cyclic)
+    cyclic_depth = sum(depths[name] for name in cyclic) + max(exits, default=0)
+    depths.update(dict.fromkeys(cyclic, cyclic_depth))
+    extend_chains(reversed(above_cycles))
+    return depths
+
+
+def _sorted_up_to_cycles(graph: Mapping[str, AbstractSet[str]]) -> list[str]:
+    """Return the nodes from which no path leads to a cycle, each after those that it refers to."""
+    sorter, nodes = TopologicalSorter(graph), list[str]()
+    with suppress(CycleError):  # the other nodes never become ready
         sorter.prepare()
     while ready := sorter.get_ready():
-        for name in ready:
-            deepest = max((depths[other] for other in graph[name]), default=0)
-            depths[name] = objects[name].depth + deepest
+        nodes += ready
         sorter.done(*ready)
-    cyclic_depth = sum(found.depth for name, found in objects.items() if name not in depths)
-    return max(depths.values(), default=0) + cyclic_depth
+    return nodes

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Any, Final
 
@@ -39,6 +39,12 @@ _REWRITABLE: Final = re.compile(
 # SQLite names a result column after the text of its expression, including a trailing comment. The
 # comment holds the parameter's number, so that the original text can be restored.
 _MARKED: Final = re.compile(r"\?[0-9]*+/\*\x01([0-9]+)\*/")
+
+
+def deduplicated(texts: Iterable[str]) -> list[str]:
+    """Return a list in which equal texts are one object; a statement can have millions."""
+    known: dict[str, str] = {}
+    return [known.setdefault(text, text) for text in texts]
 
 
 class Numbering:
@@ -89,9 +95,11 @@ class Positional:
         self._is_rewritten = is_valid and "\x01" not in sql and _REWRITABLE.match(sql) is not None
         if self._is_rewritten:
             markers = zip(texts, self._anonymous(numbers), range(len(numbers)), strict=False)
-            pieces = [f"{text}{token}/*\x01{place}*/" for text, token, place in markers]
-            pause()
-            self.sql = "".join((*pieces, *texts[len(pieces) :]))
+            pieces, chunks = (f"{text}{token}/*\x01{place}*/" for text, token, place in markers), []
+            while chunk := "".join(islice(pieces, _CHUNK_VARIABLES)):
+                chunks.append(chunk)
+                pause()
+            self.sql = "".join((*chunks, *texts[len(numbers) :]))
 
     @classmethod
     def of(cls, sql: str, pause: Callable[[], object]) -> Positional | None:
@@ -103,14 +111,14 @@ class Positional:
             return None
         if sum(map(sql.count, ":@$#")) <= NAMES_MAX and not _NUMBERED.search(sql):
             return None
-        matches, pairs = _UP_TO_VARIABLE.finditer(sql), list[tuple[str, ...]]()
+        matches, texts, tokens = _UP_TO_VARIABLE.finditer(sql), list[str](), list[str]()
         while chunk := [match.groups() for match in islice(matches, _CHUNK_VARIABLES)]:
-            pairs += chunk
+            texts += deduplicated(text for text, _ in chunk)
+            tokens += deduplicated(token for _, token in chunk if token)
             pause()
-        tokens = [token for _, token in pairs if token]
         if len(set(tokens)) <= NAMES_MAX:
             return None
-        return cls(sql, [text for text, _ in pairs], tokens, pause)
+        return cls(sql, texts, tokens, pause)
 
     def _anonymous(self, numbers: list[int]) -> list[str]:
         """Return the new parameter tokens, and record which value each new parameter takes.

@@ -23,8 +23,10 @@ from dqlite_py import lexer
 from dqlite_py.records import dataclass
 from dqlite_py.sqlite import btrees, renewal
 from dqlite_py.sqlite.btrees import BTree, Connection, SchemaRow
+from dqlite_py.sqlite.costs import schema_text_bytes
 from dqlite_py.sqlite.guard import OURS, Guard
 from dqlite_py.sqlite.integrity import table_problems
+from dqlite_py.sqlite.parameters import deduplicated
 from dqlite_py.sqlite.renewal import quoted
 from dqlite_py.sqlite.scratch_vfs import ScratchFiles, ScratchVFS
 from dqlite_py.sqlite.statements import StatementError
@@ -131,6 +133,7 @@ class Image:
         with refusing():
             header = self._check_header()
             with self._connect(UPLOAD) as source:
+                _require_small_schema(schema_text_bytes(source))
                 rows = btrees.schema_rows(source)
                 all_trees = btrees.describe(source, rows)
                 rows = _user_objects(rows)
@@ -270,17 +273,21 @@ def _within_limits(connection: Connection) -> Iterator[None]:
     """Refuse a schema that a user could not create, and bound the functions that it calls."""
     guard = Guard.of(connection)
     guard.limits.see_schema(guard.schema_token())
-    if guard.limits.is_schema_too_deep:
+    if guard.limits.too_deep:
         reason = "its views, triggers or generated columns are nested too deeply"
         raise refused(apsw.SQLITE_TOOBIG, reason)
-    if guard.limits.schema_bytes() > SUPERVISOR.schema_bytes_max:
-        reason = f"its schema takes more than {SUPERVISOR.schema_bytes_max >> 20} MiB of memory"
-        raise refused(apsw.SQLITE_TOOBIG, reason, "Raise --sql-memory-limit")
+    _require_small_schema(guard.limits.schema_bytes())
     guard.limits.restrict_to_tables()
     try:
         yield
     finally:
         guard.limits.lift()
+
+
+def _require_small_schema(size_bytes: int) -> None:
+    if size_bytes > SUPERVISOR.schema_bytes_max:
+        reason = f"its schema takes more than {SUPERVISOR.schema_bytes_max >> 20} MiB of memory"
+        raise refused(apsw.SQLITE_TOOBIG, reason, "Raise --sql-memory-limit")
 
 
 def _is_ours(name: str) -> bool:
@@ -298,7 +305,7 @@ def _user_objects(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
 
 
 def _words(sql: str | None) -> list[str]:
-    return [token.group().lower() for token in lexer.tokens(sql or "")]
+    return deduplicated(token.group().lower() for token in lexer.tokens(sql or ""))
 
 
 def _check_fts5_tables(rows: Sequence[SchemaRow]) -> None:

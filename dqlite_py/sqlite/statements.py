@@ -29,7 +29,7 @@ from dqlite_py.sqlite.guard import (
 )
 from dqlite_py.sqlite.haste import INLINE_BYTES, INLINE_VALUES, Haste
 from dqlite_py.sqlite.integrity import is_structure_sound
-from dqlite_py.sqlite.nesting import is_too_deep
+from dqlite_py.sqlite.nesting import is_compound, is_too_deep, names_any
 from dqlite_py.sqlite.parameters import Positional
 from dqlite_py.sqlite.supervisor import SUPERVISOR, Deadline, Execution, StopReason, roll_back
 from dqlite_py.sqlite.touched import NONE, Tables, Touched
@@ -307,7 +307,8 @@ class Statements:
             self._knows_schema = True
         if is_too_deep(sql):
             raise self._error(apsw.SQLITE_TOOBIG, _STATEMENT_TOO_DEEP)
-        if self._guard.limits.is_schema_too_deep and not _DROPS_ANY.match(sql):
+        too_deep = self._guard.limits.too_deep  # only an earlier release can have created these
+        if too_deep and not _DROPS_ANY.match(sql) and names_any(sql, too_deep):
             raise self._error(apsw.SQLITE_TOOBIG, _SCHEMA_TOO_DEEP)
 
     def _within_row_limit(self, rows: Iterable[Row]) -> Iterator[Row]:
@@ -329,17 +330,26 @@ class Statements:
         )
         return self._error(apsw.SQLITE_TOOBIG, message)
 
-    def _require_narrow_rows(self, sql: str, runs: Sequence[Parameters], columns: int) -> None:
+    def _require_narrow_rows(
+        self, sql: str, runs: Sequence[Parameters], columns: list[tuple[str, str]]
+    ) -> None:
         """Refuse a query that could return one large constant in each of many columns."""
-        column_bytes = SUPERVISOR.row_bytes_max // columns
+        column_bytes = SUPERVISOR.row_bytes_max // len(columns)
         constant_bytes = self._guard.limits.constant_bytes(sql, runs, column_bytes)
         self._has_large_constants = constant_bytes > column_bytes
-        if constant_bytes * columns > SUPERVISOR.budget_bytes:
+        if constant_bytes * len(columns) <= SUPERVISOR.budget_bytes:
+            return
+        # A column with a declared type is read from a table, unless the query is a compound.
+        if not (self._guard.limits.allowance.literal_bytes or is_compound(sql)):
+            columns = [(name, declared) for name, declared in columns if not declared]
+        if constant_bytes * len(columns) > SUPERVISOR.budget_bytes:
             raise self._row_too_large()
 
     def _require_small_schema(self, before_bytes: int) -> None:
         """Refuse a statement that has made the schema too large or too deep."""
         self._guard.limits.lift()
+        too_deep_before = self._guard.limits.too_deep
+        self._guard.see_schema(self._connection)
         bytes_max = SUPERVISOR.schema_bytes_max
         if self._guard.limits.schema_bytes() > max(bytes_max, before_bytes):
             message = (
@@ -347,8 +357,7 @@ class Statements:
                 "views or triggers, or raise --sql-memory-limit"
             )
             raise self._error(apsw.SQLITE_TOOBIG, message)
-        self._guard.see_schema(self._connection)
-        if self._guard.limits.is_schema_too_deep:
+        if not self._guard.limits.too_deep <= too_deep_before:
             raise self._error(apsw.SQLITE_TOOBIG, _SCHEMA_TOO_DEEP)
 
     def _columns_now(self, sql: str, parameters: Parameters) -> list[tuple[str, str]]:
@@ -500,7 +509,7 @@ class Statements:
                 qualified = self._guard.state.qualify_columns
                 result.columns = self._named(description_of(cursor, qualified=qualified))
                 if cursor.is_readonly:  # the rows of RETURNING are copied within SQLite
-                    self._require_narrow_rows(sql, runs, len(result.columns))
+                    self._require_narrow_rows(sql, runs, result.columns)
             return True
 
         return begins

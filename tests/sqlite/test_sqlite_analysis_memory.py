@@ -1,0 +1,79 @@
+"""The analysis of SQL in Python is outside SQLite's heap, and needs bounds of its own."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import apsw
+import pytest
+
+from dqlite_py.backup import database_file
+from dqlite_py.sql.watchdog import watching
+from dqlite_py.sqlite import excerpts
+from dqlite_py.sqlite.connection_state import ConnectionState
+from dqlite_py.sqlite.costs import CostlyCalls
+from dqlite_py.sqlite.parameters import Positional
+from dqlite_py.sqlite.statements import StatementError, Statements
+
+BUDGET_BYTES = 16 << 20
+
+
+@pytest.fixture
+def small_budget() -> Iterator[None]:
+    with watching(BUDGET_BYTES, owns_process=True):
+        yield
+
+
+@pytest.mark.parametrize(
+    "analyze",
+    [CostlyCalls, lambda sql: excerpts.with_checks(sql, ()), lambda sql: Positional.of(sql, bool)],
+    ids=["costs", "excerpts", "parameters"],
+)
+def test_analysis_takes_few_bytes_for_each_token(analyze: Callable[[str], object]) -> None:
+    sql = f"SELECT snippet(t, 0) LIKE 1 IN ({':a,' * 20_000}1)"
+    tracemalloc.start()
+    try:
+        analyze(sql)
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 20 * len(sql)
+
+
+@pytest.mark.usefixtures("small_budget")
+def test_comments_count_towards_the_size_of_a_schema() -> None:
+    body = f"SELECT * FROM /* {'x' * 600_000} */ t"
+    with closing(apsw.Connection(":memory:")) as connection:
+        statements = Statements(connection, is_late=bool, result_bytes_max=0)
+        statements.run(f"CREATE VIEW first AS {body}")
+        with pytest.raises(StatementError, match="schema would take more than"):
+            statements.run(f"CREATE VIEW second AS {body}")
+
+
+def written_view(body: str) -> list[str]:
+    row = f"'view', 'v', 'v', 0, 'CREATE VIEW v AS ' || {body}"
+    insert = f"INSERT INTO sqlite_schema VALUES({row})"
+    return ["PRAGMA writable_schema=ON", insert, "PRAGMA writable_schema=RESET"]
+
+
+def repeated(text: str, count: int) -> str:
+    return f"replace(hex(zeroblob({count})), '00', '{text}')"
+
+
+@pytest.mark.usefixtures("small_budget")
+@pytest.mark.parametrize(
+    ("dump", "message"),
+    [
+        (written_view(f"'SELECT 1 IN (' || {repeated('1,', 600_000)} || '1)'"), "schema has more"),
+        (written_view(f"'SELECT 1 IN (' || {repeated('1,', 400_000)} || '1)'"), "memory"),
+        (written_view(f"{repeated('SELECT 1 UNION ', 5000)} || 'VALUES(1)'"), "too deeply"),
+        ([f"SELECT 1 IN ({'1,' * 2_200_000}1)"], "tokens: split it"),
+    ],
+    ids=["long_schema", "parsed_schema", "deep_schema", "long_statement"],
+)
+def test_a_dump_has_the_limits_too(tmp_path: Path, dump: list[str], message: str) -> None:
+    with pytest.raises(StatementError, match=message):
+        database_file.apply_dump(str(tmp_path / "copy"), dump, ConnectionState(), 1 << 30, bool)
