@@ -443,7 +443,11 @@ def switch(session: Any, kept_bytes: int, newest: int) -> None:
         "end_bytes INTEGER NOT NULL, ends INTEGER NOT NULL, data BLOB NOT NULL)"
     )
     execute(f"CREATE TABLE {_KEPT}{kept_bytes}(empty)")
-    if not execute(_LAST).fetchall():
+    if last := execute(_LAST).fetchall():
+        # Trim now: the next write adds before it trims, which a database over its quota cannot.
+        ((_, end_bytes, _),) = last
+        execute(_TRIM, (end_bytes - kept_bytes,))
+    else:
         execute(_INSERT, (newest << _ENTRY_BITS, 0, 1, msgpack.packb([])))
 
 

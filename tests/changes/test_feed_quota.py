@@ -54,7 +54,6 @@ def test_a_large_feed_stops_updates_but_not_deletions(
             assert await error_of(leader, delete, interactive=interactive) == ""
 
         await leader.replica.databases.set_quota(NAME, QUOTA_BYTES)
-        await execute(leader, "PRAGMA change_log=OFF")
         await execute(leader, "PRAGMA change_log=1048576")
         for _ in range(15):
             assert await error_of(leader, UPDATE, interactive=interactive) == ""
