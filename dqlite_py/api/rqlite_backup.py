@@ -12,7 +12,7 @@ from dqlite_py.api.rqlite_answer import Answer
 from dqlite_py.api.rqlite_options import Options
 from dqlite_py.api.rqlite_scratch import CHUNK_BYTES, Scratch
 from dqlite_py.api.rqlite_statements import SQL, Run
-from dqlite_py.backup.database_file import vacuum_into
+from dqlite_py.backup.database_file import SupervisedFile, vacuum_into
 from dqlite_py.client import dump
 from dqlite_py.client.exceptions import DatabaseError
 from dqlite_py.http.grpc.service import Code, Refused
@@ -101,21 +101,25 @@ async def _send_vacuumed(path: str, output: _Output, scratch: Scratch) -> None:
 
 
 async def _send_dump(path: str, tables: list[str], output: _Output, scratch: Scratch) -> None:
-    lines = _dump_lines(path, tables)
+    file = SupervisedFile(partial(dump.open_file, path), lambda: scratch.is_closed)
+    lines = _dump_lines(file.query, tables)
+    scratch.on_close(file.close)
     scratch.on_close(lines.close)
     try:
-        await output.write_all(partial(_next_chunk, lines))
+        await output.write_all(partial(file.run, partial(_next_chunk, lines)))
     except DatabaseError as error:
         raise Refused(Code.FAILED_PRECONDITION, str(error)) from error
+    except StatementError as error:
+        text = f"cannot dump the database: {error.message}"
+        raise Refused(Code.FAILED_PRECONDITION, text) from error
 
 
-def _dump_lines(path: str, tables: list[str]) -> Generator[str, None, None]:
-    with dump.reading(path) as query:
-        existing = {name.lower() for (name,) in query(_TABLES, ())}
-        for name in tables:
-            if name.lower() not in existing:
-                raise Refused(Code.NOT_FOUND, f"cannot dump {name!r}: there is no such table")
-        yield from dump.in_transaction(dump.statements(query, tables, whole=True))
+def _dump_lines(query: dump.Query, tables: list[str]) -> Generator[str, None, None]:
+    existing = {name.lower() for (name,) in query(_TABLES, ())}
+    for name in tables:
+        if name.lower() not in existing:
+            raise Refused(Code.NOT_FOUND, f"cannot dump {name!r}: there is no such table")
+    yield from dump.in_transaction(dump.statements(query, tables, whole=True))
 
 
 def _next_chunk(lines: Iterator[str]) -> bytes:

@@ -6,10 +6,11 @@ import re
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from itertools import islice
-from typing import Final
+from typing import Any, Final, TypeVar
 
 import apsw
 
+from dqlite_py.sql.limits import SqlLimits, Work
 from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.costs import TOKENS, VALUE_BYTES_MAX, schema_text_bytes
@@ -17,12 +18,63 @@ from dqlite_py.sqlite.guard import TEXT_BYTES_MAX, Guard
 from dqlite_py.sqlite.statements import ERROR, StatementError, Statements
 from dqlite_py.sqlite.supervisor import SUPERVISOR
 
+T = TypeVar("T")
+
 STATEMENT_BYTES_MAX: Final = 2 * VALUE_BYTES_MAX + (1 << 20)  # the largest row, in hexadecimal
 WRITABLE_SCHEMA: Final = re.compile(
     rf"{BLANK}pragma\s+writable_schema\s*=\s*(\w+)\s*;?", re.IGNORECASE | re.DOTALL
 )
 _PROGRESS_STEPS: Final = 20_000
+_TOO_EXPENSIVE: Final = "it takes too much time or memory: download the database file instead"
 _TOKEN_BYTES: Final = 64  # of memory, about, to analyze one token of a statement
+
+
+class SupervisedFile:
+    """A connection whose work counts as users' statements: it may evaluate their views."""
+
+    def __init__(
+        self, connect: Callable[[], apsw.Connection], is_cancelled: Callable[[], bool]
+    ) -> None:
+        self._connect = connect
+        self._is_cancelled = is_cancelled
+        self._connection: apsw.Connection | None = None
+        self._work = Work(0, SqlLimits().statements_s)
+
+    def run(self, step: Callable[[], T]) -> T:
+        """Run a step within the limits of one statement. Raises StatementError."""
+        execution = None
+        try:
+            self._connection = self._connection or self._connect()
+            self._work.begin()
+            execution = SUPERVISOR.start(self._connection, self)
+            return step()
+        except (MemoryError, apsw.NoMemError):
+            raise _too_big(_TOO_EXPENSIVE) from None
+        except apsw.Error as error:
+            raise _statement_error(error) from error
+        finally:
+            if execution is not None:
+                SUPERVISOR.finish(execution)
+                if execution.stop_reason is not None:  # it can show as any error, or as none
+                    raise _too_big(_TOO_EXPENSIVE)
+
+    def query(self, sql: str, parameters: tuple[Any, ...]) -> Iterable[tuple[Any, ...]]:
+        """Run a statement within a step."""
+        assert self._connection is not None
+        return self._connection.execute(sql, parameters)
+
+    def is_overdue(self) -> bool:
+        """(watchdog) Return whether the step must end."""
+        return self._is_cancelled() or self._work.is_overdue()
+
+    def page_faults(self) -> int:
+        """(watchdog) Return how many new pages of memory the step's thread has touched."""
+        return self._work.page_faults()
+
+    def close(self) -> None:
+        """Close the connection. No step may be running."""
+        if self._connection is not None:
+            self._connection.close(True)
 
 
 def vacuum_into(source: str, target: str, is_cancelled: Callable[[], bool]) -> None:

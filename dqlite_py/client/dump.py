@@ -88,13 +88,19 @@ def dumped(path: str, names: Sequence[str] = (), *, whole: bool = False) -> Iter
         yield from statements(query, names, whole=whole)
 
 
-@contextmanager
-def reading(path: str) -> Iterator[Query]:
+def open_file(path: str) -> apsw.Connection:
     """Open a file with the servers' SQLite, whose schemas Python's ``sqlite3`` may not parse."""
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
+    connection = apsw.Connection(f"file:{quote(path)}?immutable=1", flags)
+    connection.collation_needed(_add_collation)
+    return connection
+
+
+@contextmanager
+def reading(path: str) -> Iterator[Query]:
+    """Yield a query function for a file. Raises DatabaseError if SQLite cannot read it."""
     try:
-        with closing(apsw.Connection(f"file:{quote(path)}?immutable=1", flags)) as connection:
-            connection.collation_needed(_add_collation)
+        with closing(open_file(path)) as connection:
             yield connection.execute
     except apsw.Error as error:
         raise DatabaseError(f"cannot dump the database: {error}") from error

@@ -11,6 +11,7 @@ import apsw
 import pytest
 
 from dqlite_py.backup import database_file
+from dqlite_py.client.dump import open_file
 from dqlite_py.sql.watchdog import watching
 from dqlite_py.sqlite import excerpts
 from dqlite_py.sqlite.connection_state import ConnectionState
@@ -77,3 +78,19 @@ def repeated(text: str, count: int) -> str:
 def test_a_dump_has_the_limits_too(tmp_path: Path, dump: list[str], message: str) -> None:
     with pytest.raises(StatementError, match=message):
         database_file.apply_dump(str(tmp_path / "copy"), dump, ConnectionState(), 1 << 30, bool)
+
+
+@pytest.mark.usefixtures("small_budget")
+def test_dumping_a_copy_stays_within_the_budget(tmp_path: Path) -> None:
+    path = str(tmp_path / "copy")
+    with closing(apsw.Connection(path)) as connection:
+        connection.execute("CREATE TABLE t(x); INSERT INTO t VALUES(1)")
+        connection.execute(f"CREATE VIEW v0 AS SELECT {'+'.join('x' * 900)} AS x FROM t")
+        for n in range(6):
+            connection.execute(f"CREATE VIEW v{n + 1} AS SELECT a.x FROM v{n} a, v{n} b, v{n} c")
+    apsw.memory_high_water(True)
+    with closing(database_file.SupervisedFile(lambda: open_file(path), bool)) as file:
+        with pytest.raises(StatementError, match="too much time or memory"):
+            file.run(lambda: list(file.query("SELECT * FROM v6", ())))
+        assert file.run(lambda: list(file.query("SELECT * FROM v0", ()))) == [(900,)]
+    assert apsw.memory_high_water(False) - apsw.memory_used() <= BUDGET_BYTES * 3 // 2
