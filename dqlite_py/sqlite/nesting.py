@@ -29,6 +29,9 @@ _SEPARATORS: Final = _COMPOUNDS | {",", ";"}
 # same for the rows of a VALUES clause with a window function, and has no limit for their number.
 _TERM_DEPTH: Final = 2
 _MAY_HAVE_WINDOW: Final = re.compile(r"\)[\s\ufeff]*+(?:over\b|--|/\*)")
+# A full-text table compiles and runs a query on its content table, which can be another one.
+_VIRTUAL_TABLE_DEPTH: Final = 10
+_CONTENT: Final = re.compile(r"content=([^,]*?)(?:,|\)\Z|\Z)")
 _NO_QUOTES: Final = str.maketrans("", "", "\"'`[]")
 _DEFINES: Final = ("as", "materialized")  # before the body of a CTE or a generated column
 
@@ -100,9 +103,7 @@ def _depth(tokens: Sequence[str]) -> int:
 
 class _Object(NamedTuple):
     depth: int
-    names: frozenset[
-        str
-    ]  # every word of a view or a trigger, any of which may name a view or a table
+    names: frozenset[str]  # the words that may name a view or a table
 
 
 class SchemaDepth:
@@ -152,6 +153,10 @@ def _key(name: str) -> str:
 
 def _analyze(kind: str, sql: str) -> _Object:
     tokens = tokens_of(sql.lower())
+    if kind == "table" and tokens[1:2] == ["virtual"]:
+        # FTS4 takes an unquoted argument such as content=a-b for one name.
+        sources = (_key(match[1].strip()) for match in _CONTENT.finditer(sql.lower()))
+        return _Object(_VIRTUAL_TABLE_DEPTH, frozenset((*map(_key, tokens), *sources)))
     return _Object(_depth(tokens), frozenset(() if kind == "table" else map(_key, tokens)))
 
 

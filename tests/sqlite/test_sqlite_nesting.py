@@ -101,3 +101,15 @@ def test_a_wide_table_can_be_searched_with_a_large_parameter(connection: apsw.Co
     for sql in (constants, f"{search} UNION ALL {constants} LIMIT 0"):
         with pytest.raises(StatementError, match="a row of the result"):
             run(connection, sql, (large,))
+
+
+@pytest.mark.parametrize("name", ["v{}", "v-{}"])
+def test_chains_through_full_text_tables_add_up(connection: apsw.Connection, name: str) -> None:
+    connection.execute("CREATE TABLE f0(x)")
+    for n in range(11):
+        view = name.format(n)
+        connection.execute(f"CREATE VIEW [{view}] AS SELECT rowid, {'~' * 850}x AS x FROM f{n}")
+        connection.execute(f"CREATE VIRTUAL TABLE f{n + 1} USING fts4(content={view})")
+    assert run(connection, "SELECT * FROM f2") == []
+    with pytest.raises(StatementError, match="nested too deeply"):
+        run(connection, "SELECT * FROM f11")
