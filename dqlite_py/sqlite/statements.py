@@ -331,18 +331,19 @@ class Statements:
         return self._error(apsw.SQLITE_TOOBIG, message)
 
     def _require_narrow_rows(
-        self, sql: str, runs: Sequence[Parameters], columns: list[tuple[str, str]]
+        self, sql: str, runs: Sequence[Parameters], cursor: apsw.Cursor
     ) -> None:
         """Refuse a query that could return one large constant in each of many columns."""
-        column_bytes = SUPERVISOR.row_bytes_max // len(columns)
+        columns = len(cursor.description)
+        column_bytes = SUPERVISOR.row_bytes_max // columns
         constant_bytes = self._guard.limits.constant_bytes(sql, runs, column_bytes)
         self._has_large_constants = constant_bytes > column_bytes
-        if constant_bytes * len(columns) <= SUPERVISOR.budget_bytes:
+        if constant_bytes * columns <= SUPERVISOR.budget_bytes:
             return
-        # A column with a declared type is read from a table, unless the query is a compound.
+        # A column of a table is no constant. Of a compound, SQLite describes only one term.
         if not (self._guard.limits.allowance.literal_bytes or is_compound(sql)):
-            columns = [(name, declared) for name, declared in columns if not declared]
-        if constant_bytes * len(columns) > SUPERVISOR.budget_bytes:
+            columns = sum(table is None for _, _, _, table, _ in cursor.description_full)
+        if constant_bytes * columns > SUPERVISOR.budget_bytes:
             raise self._row_too_large()
 
     def _require_small_schema(self, before_bytes: int) -> None:
@@ -509,7 +510,7 @@ class Statements:
                 qualified = self._guard.state.qualify_columns
                 result.columns = self._named(description_of(cursor, qualified=qualified))
                 if cursor.is_readonly:  # the rows of RETURNING are copied within SQLite
-                    self._require_narrow_rows(sql, runs, result.columns)
+                    self._require_narrow_rows(sql, runs, cursor)
             return True
 
         return begins

@@ -93,7 +93,7 @@ def test_a_deep_schema_of_an_earlier_release_stays_usable(connection: apsw.Conne
 def test_a_wide_table_can_be_searched_with_a_large_parameter(connection: apsw.Connection) -> None:
     columns = [f"c{number}" for number in range(300)]
     large = "p" * (SUPERVISOR.budget_bytes // 200)
-    run(connection, f"CREATE TABLE wide({' TEXT, '.join(columns)} TEXT)")
+    run(connection, f"CREATE TABLE wide({', '.join(columns)})")
     run(connection, "INSERT INTO wide(c0) VALUES('a')")
     search = "SELECT * FROM wide WHERE c0 < ?1"
     assert len(run(connection, search, (large,))) == 1
