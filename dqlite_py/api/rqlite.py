@@ -24,7 +24,7 @@ from dqlite_py.api.routes import Call, Kind, Route
 from dqlite_py.api.rqlite_answer import Answer, Results
 from dqlite_py.api.rqlite_backup import send_backup
 from dqlite_py.api.rqlite_json import statements, writer
-from dqlite_py.api.rqlite_load import GZIP_HEAD, NOT_A_FILE, Load
+from dqlite_py.api.rqlite_load import DUMP_LOADS_MAX, GZIP_HEAD, NOT_A_FILE, Load
 from dqlite_py.api.rqlite_options import Options
 from dqlite_py.api.rqlite_scratch import ScratchSpace
 from dqlite_py.api.rqlite_scripts import RunSingles, Script
@@ -88,6 +88,7 @@ class SqlOverHttp:
         self._aside = Aside(1, for_tenants=True)
         self._more = more or {}
         self._scratch = ScratchSpace(scratch_directory)
+        self._dump_loads = asyncio.Semaphore(DUMP_LOADS_MAX)
         self._pages = {
             "/db/execute": _Page("POST", rqlite_options.FOR_STATEMENTS, self._execute),
             "/db/query": _Page("GET, POST", rqlite_options.FOR_URL_QUERY, self._query),
@@ -251,7 +252,8 @@ class SqlOverHttp:
             elif asked.request.path == "/boot":
                 raise Refused(Code.INVALID_ARGUMENT, NOT_A_FILE)
             else:
-                await load.run_dump(upload, self._most_message_bytes)
+                async with self._dump_loads:
+                    await load.run_dump(upload, self._most_message_bytes)
 
     async def _backup(self, asked: _Asked) -> None:
         """Serve /db/backup. A dump outlasts the Backup call, so it needs its own grant."""

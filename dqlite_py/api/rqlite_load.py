@@ -41,6 +41,7 @@ from dqlite_py.sqlite.statements import BUSY_SNAPSHOT, FULL, StatementError
 from dqlite_py.sqlite.supervisor import SUPERVISOR
 from dqlite_py.transaction_control import control_of
 
+DUMP_LOADS_MAX: Final = 6  # at a time; each takes up to 15 MiB besides its long statements
 FILE_HEAD: Final = b"SQLite format 3\0"
 GZIP_HEAD: Final = b"\x1f\x8b"
 NOT_A_FILE: Final = "the body is not a SQLite database file: send a SQL dump to /db/load instead"
@@ -56,10 +57,14 @@ TOO_MUCH_MEMORY: Final = (
     "a statement of the dump needs more than half of --sql-memory-limit, or a quote is not closed. "
     "Nothing was loaded: send a SQLite database file instead"
 )
+TOO_MANY_LOADS: Final = (
+    "other loads with long statements use the available memory. Nothing was loaded: retry later"
+)
 WRITTEN_MEANWHILE: Final = (
     "another client wrote to the database during the load. Nothing was loaded: pause other writers "
     "and retry"
 )
+_UNCOUNTED_BYTES: Final = 1 << 20
 _SAVEPOINT: Final = '"transaction of the dump"'
 
 
@@ -111,10 +116,33 @@ class Upload:
             text = text[start:]
             if len(text) > STATEMENT_BYTES_MAX:
                 raise Refused(Code.INVALID_ARGUMENT, TOO_LONG)
-            if sys.getsizeof(text) > SUPERVISOR.budget_bytes // 2:  # it is copied several times
-                raise Refused(Code.INVALID_ARGUMENT, TOO_MUCH_MEMORY)
+            try:
+                self._reserve(sys.getsizeof(text))
+            except Refused:
+                del text, data  # the traceback would keep them
+                raise
         if not lexer.is_empty(text):
             yield text.strip()
+
+    def _reserve(self, size_bytes: int) -> None:
+        """Account for a long statement until ``release``; it is copied several times."""
+        if size_bytes <= _longest_bytes.get(self, _UNCOUNTED_BYTES):
+            return
+        bytes_max = SUPERVISOR.budget_bytes // 2
+        if size_bytes > bytes_max:
+            raise Refused(Code.INVALID_ARGUMENT, TOO_MUCH_MEMORY)
+        _longest_bytes[self] = size_bytes
+        if sum(_longest_bytes.copy().values()) > bytes_max:
+            self.release()
+            raise Refused(Code.RESOURCE_EXHAUSTED, TOO_MANY_LOADS)
+
+    def release(self) -> None:
+        """Give up the memory that was reserved for long statements. Idempotent."""
+        _longest_bytes.pop(self, None)
+
+
+# The longest statement of each upload in this process. Each access is one atomic dict operation.
+_longest_bytes: Final[dict[Upload, int]] = {}
 
 
 class Load:
@@ -143,7 +171,9 @@ class Load:
                 await scratch.run(scratch.append, file, bytes(pending))
                 pending.clear()
         await scratch.run(scratch.append, file, bytes(pending))
-        return await scratch.run(Upload, file)
+        upload = await scratch.run(Upload, file)
+        scratch.on_close(upload.release)
+        return upload
 
     async def is_file(self, upload: Upload) -> bool:
         """Return whether the upload is a SQLite file rather than a dump."""

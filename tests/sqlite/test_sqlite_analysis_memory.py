@@ -5,13 +5,16 @@ from __future__ import annotations
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from io import BytesIO
 from pathlib import Path
 
 import apsw
 import pytest
 
+from dqlite_py.api.rqlite_load import Upload
 from dqlite_py.backup import database_file
 from dqlite_py.client.dump import open_file
+from dqlite_py.http.grpc.service import Refused
 from dqlite_py.sql.watchdog import watching
 from dqlite_py.sqlite import excerpts
 from dqlite_py.sqlite.connection_state import ConnectionState
@@ -94,3 +97,19 @@ def test_dumping_a_copy_stays_within_the_budget(tmp_path: Path) -> None:
             file.run(lambda: list(file.query("SELECT * FROM v6", ())))
         assert file.run(lambda: list(file.query("SELECT * FROM v0", ()))) == [(900,)]
     assert apsw.memory_high_water(False) - apsw.memory_used() <= BUDGET_BYTES * 3 // 2
+
+
+@pytest.mark.usefixtures("small_budget")
+def test_long_statements_of_all_uploads_share_a_limit() -> None:
+    sql = f"SELECT '{'a' * 7_000_000}';"
+    first, second = Upload(BytesIO(sql.encode())), Upload(BytesIO(sql.encode()))
+    try:
+        assert list(first.statements()) == [sql]
+        with pytest.raises(Refused) as refused:
+            list(second.statements())
+        assert "other loads" in refused.value.text
+        first.release()
+        assert list(second.statements()) == [sql]
+    finally:
+        first.release()
+        second.release()
