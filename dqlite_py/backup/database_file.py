@@ -128,8 +128,11 @@ def _apply(connection: apsw.Connection, sql: str, is_cancelled: Callable[[], boo
     if len(sql) > TEXT_BYTES_MAX and any(islice(TOKENS.finditer(sql), tokens_max, None)):
         raise _too_big(f"a statement has more than {tokens_max} tokens: split it")
     statements = Statements(connection, is_late=is_cancelled, result_bytes_max=0, savepoints=True)
-    statements.run(sql, take=_discard)
-    touched = statements.touched()
+    try:
+        statements.run(sql, take=_discard)
+        touched = statements.touched()
+    finally:
+        Guard.of(connection).text = ""  # only the garbage collector frees a guard
     if touched.is_savepoint or "sqlite_master" in touched.names:
         _load_schema(connection)
 

@@ -37,4 +37,7 @@ class Aside:
             if executor is not None:
                 executor.shutdown(wait=False)  # its thread ends with the work
         running.add_done_callback(lambda _: self._turn.release())
-        return await asyncio.shield(running)
+        try:
+            return await asyncio.shield(running)
+        finally:
+            del running  # a cycle with its error's traceback would keep the work's memory

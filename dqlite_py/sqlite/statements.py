@@ -232,9 +232,12 @@ class Statements:
             self.failed_halfway = guard.state.total_changes() != start
             refused = self._refusal(sql, error) if isinstance(error, _REFUSALS) else error
             self._number += self._goes_on
-            if refused is error:
-                raise
-            raise refused from error
+            try:
+                if refused is error:
+                    raise
+                raise refused from error
+            finally:
+                del refused  # a cycle with its traceback would keep the statement and its rows
         finally:
             guard.end()
             connection.set_progress_handler(None, id=self)

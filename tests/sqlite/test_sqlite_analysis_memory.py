@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import tracemalloc
+import weakref
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from io import BytesIO
 from pathlib import Path
 
@@ -15,6 +18,7 @@ from dqlite_py.api.rqlite_load import Upload
 from dqlite_py.backup import database_file
 from dqlite_py.client.dump import open_file
 from dqlite_py.http.grpc.service import Refused
+from dqlite_py.loop.aside import Aside
 from dqlite_py.sql.watchdog import watching
 from dqlite_py.sqlite import excerpts
 from dqlite_py.sqlite.connection_state import ConnectionState
@@ -113,3 +117,26 @@ def test_long_statements_of_all_uploads_share_a_limit() -> None:
     finally:
         first.release()
         second.release()
+
+
+def test_a_failed_statement_is_freed_without_the_garbage_collector() -> None:
+    takers: weakref.WeakSet[Callable[..., None]] = weakref.WeakSet()
+
+    def fail() -> None:
+        def take(*_arguments: object) -> None:
+            """Stands for everything that the statement's frames refer to."""
+
+        takers.add(take)
+        with closing(apsw.Connection(":memory:")) as connection:
+            Statements(connection, is_late=bool, result_bytes_max=0).run("SELECT missing", (), take)
+
+    async def scene() -> None:
+        with suppress(StatementError):
+            await Aside(1).run(fail)
+
+    gc.disable()
+    try:
+        asyncio.run(scene())
+        assert not takers
+    finally:
+        gc.enable()
