@@ -23,11 +23,13 @@ from dqlite_py.http.h2_protocol import H2Setting, H2Times
 from dqlite_py.http.web import WebHandler
 from dqlite_py.system import open_files
 from dqlite_py.system.listening import BACKLOG, listen_at
+from dqlite_py.system.memory import available_bytes
 
 if TYPE_CHECKING:
     from dqlite_py.http.h1 import Http1Protocol, TaskStarter
 
 REQUEST_OVERHEAD_BYTES = 512 * 1024  # etcd behaviour: added to the request limit on receipt
+CONNECTION_BYTES = 20 << 10  # of memory, measured for an idle HTTP/2 connection
 STREAM_QUEUE_BYTES = 16 * 1024  # thousands of watch streams may stand still at once
 MOST_CONNECTIONS = 256
 SQL_PATHS = ("/dqlite.v1.SQL/", "/db/", "/boot")
@@ -56,7 +58,10 @@ class ClientServer:
             stream_queue_bytes=STREAM_QUEUE_BYTES,
         )
         methods = {path.encode(): route for path, route in routes.items()}
-        service = GrpcService(methods, calls, limits, Budget(limits.partial_bytes))
+        memory_bytes = available_bytes()
+        share_bytes = max(memory_bytes // 16, 4 * limits.max_message_bytes)
+        budget = Budget(min(limits.partial_bytes, share_bytes))
+        service = GrpcService(methods, calls, limits, budget)
         settings = settings or ServingConfig()
         h2 = H2Limits(
             max_concurrent_streams=settings.max_concurrent_streams,
@@ -68,7 +73,9 @@ class ClientServer:
         setting = H2Setting(service, web, calls.failed, h2, times, SQL_PATHS)
         self._reuse_port = settings.reuse_port
         self._port = ClientPort(
-            PortSetting(setting, ended, connections=connection_limits(open_files.allowed()))
+            PortSetting(
+                setting, ended, connections=connection_limits(open_files.allowed(), memory_bytes)
+            )
         )
         self.connections = self._port.connections
 
@@ -114,14 +121,15 @@ class ClientServer:
         await self._port.stop(grace_s)
 
 
-def connection_limits(files: int) -> ConnectionLimits:
+def connection_limits(files: int, memory_bytes: int) -> ConnectionLimits:
     """Return how many clients there may be where a process may have so many ``files`` open.
 
     A third at most is theirs: a replica that can not open its own stops, and a flood of connections
-    would stop one member after the other.
+    would stop one member after the other. Idle connections may also take only an eighth of
+    ``memory_bytes``.
     """
     usual = ConnectionLimits()
-    connections = min(usual.connections, files // 3)
+    connections = min(usual.connections, files // 3, memory_bytes // 8 // CONNECTION_BYTES)
     return replace(
         usual,
         connections=connections,

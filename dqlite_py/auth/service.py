@@ -27,6 +27,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort
 from dqlite_py.system.audit import UNKNOWN_USER, AuditLog, Outcome
 
+LOGIN_BYTES_MAX = 4096  # a password has 72 bytes at most
 MOST_ATTEMPTS = 10  # to log in while users and roles keep changing
 RELOAD_PAUSE_S = 0.05
 TOKEN_KEYS = ("token", "authorization")  # metadata, in the order in which they are looked at
@@ -134,6 +135,8 @@ class AuthService:
             if not state.enabled:
                 raise AuthNotEnabled
             user = state.users.get(request.name)
+            if request.ByteSize() > LOGIN_BYTES_MAX + (0 if user is None else len(request.name)):
+                raise WrongPassword  # it would hold its memory in the queue of password checks
             if user is not None and user.no_password:
                 raise NoPasswordUser
             stored = None if user is None else user.password

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Callable
+from typing import Final, Protocol
 
 from dqlite_py.loop.askers import ASKER, Client
+
+FREE_UNREAD_BYTES: Final = 16 << 10  # as much as a header may have
 
 
 class Holder(Protocol):
@@ -58,3 +61,42 @@ class Budget:
         """Take note that ``holder`` holds nothing any more."""
         self._holders.pop(holder, None)
         self._of_tenants.pop(holder, None)
+
+
+class UnreadInput:
+    """Input that no handler has taken yet, such as a body that waits for a password check.
+
+    Small amounts are free. ``give_up`` must end the request or connection that holds the input.
+    """
+
+    __slots__ = ("_budget", "_charged_bytes", "_give_up")
+
+    def __init__(self, budget: Budget | None, give_up: Callable[[], None]) -> None:
+        self._budget = budget
+        self._give_up: Callable[[], None] | None = give_up
+        self._charged_bytes = 0
+
+    def set(self, size_bytes: int) -> None:
+        """Record how much is unread now."""
+        if size_bytes <= FREE_UNREAD_BYTES:
+            size_bytes = 0
+        if self._budget is None or size_bytes == self._charged_bytes:
+            return
+        if not self._budget.take(size_bytes - self._charged_bytes, self):
+            self.give_way()
+            return
+        self._charged_bytes = size_bytes
+        if not size_bytes:
+            self._budget.forget(self)
+
+    def give_way(self) -> None:
+        """See ``Holder``."""
+        give_up = self._give_up
+        self.close()
+        if give_up is not None:
+            give_up()
+
+    def close(self) -> None:
+        """Give everything back, and count nothing from now on."""
+        self.set(0)
+        self._budget = self._give_up = None

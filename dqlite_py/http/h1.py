@@ -11,6 +11,7 @@ from typing import Any, Protocol, cast
 
 import h11
 
+from dqlite_py.http.budget import Budget, UnreadInput
 from dqlite_py.http.connections import address_of, common_name, register_with_tls
 from dqlite_py.http.h1_limits import Http1Limits as Http1Limits
 from dqlite_py.http.tenants import TenantTurns
@@ -84,6 +85,7 @@ class Http1Protocol(asyncio.Protocol):
         self._connection = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.header_bytes)
         self.asker = Client()
         self.turns: TenantTurns | None = None  # set by a port that tenants share with others
+        self.budget: Budget | None = None  # of incomplete requests, for input that is unread
         self.tenant_paths: tuple[str, ...] = ()  # see ``H2Setting``
         self._wire: Wire
         self._certificate_name: str | None = None
@@ -124,7 +126,8 @@ class Http1Protocol(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin to serve."""
         # uvloop's transports have the methods but not the class.
-        self._wire = Wire(cast(asyncio.Transport, transport), self._limits, self._observer.cut)
+        plain = cast(asyncio.Transport, transport)
+        self._wire = Wire(plain, self._limits, self._observer.cut, self.budget)
         self._client = address_of(transport)
         if self._secure:
             self._certificate_name = common_name(transport.get_extra_info("peercert"))
@@ -278,7 +281,8 @@ class Http1Protocol(asyncio.Protocol):
             return None
         async with asyncio.timeout(self._limits.header_s):
             while event is h11.NEED_DATA:
-                self._connection.receive_data(await self._wire.read())
+                # Most of a body stays in the wire, which counts it against the budget.
+                self._connection.receive_data(await self._wire.read(self._limits.header_bytes))
                 event = self._connection.next_event()
         if not isinstance(event, h11.Request):
             return None  # ConnectionClosed
@@ -390,7 +394,11 @@ class Wire:
     """
 
     def __init__(
-        self, transport: asyncio.Transport, limits: Http1Limits, cut: Callable[[str], None]
+        self,
+        transport: asyncio.Transport,
+        limits: Http1Limits,
+        cut: Callable[[str], None],
+        budget: Budget | None = None,
     ) -> None:
         self._transport = transport
         self._limits = limits
@@ -401,6 +409,7 @@ class Wire:
         self._lost = asyncio.Event()
         self._readable = asyncio.Event()
         self._reading_paused = self._is_throttled = False
+        self._unread = UnreadInput(budget, self._give_up)
         self._writable = asyncio.Event()
         self._writable.set()
         self._is_full = False  # what the last one says, without a call
@@ -411,9 +420,14 @@ class Wire:
         """Take what the client sent."""
         self._inbox += data
         self._readable.set()
+        self._unread.set(len(self._inbox))
         if len(self._inbox) > self._limits.read_ahead_bytes and not self._reading_paused:
             self._reading_paused = True
             self._transport.pause_reading()
+
+    def _give_up(self) -> None:
+        self._cut("unread input")
+        self.abort()
 
     def throttle(self) -> None:
         """Read nothing more until ``unthrottle``, even if the inbox is emptied."""
@@ -441,6 +455,8 @@ class Wire:
     def lost(self) -> None:
         """Note that the connection is gone."""
         self._lost.set()
+        self._unread.close()
+        self._inbox.clear()  # otherwise it would wait for the garbage collector
         self.ended()
         self._writable.set()
 
@@ -465,10 +481,10 @@ class Wire:
         if not self.has_input:
             await self._readable.wait()
 
-    async def read(self) -> bytes:
+    async def read(self, max_bytes: int | None = None) -> bytes:
         """Return what has come, b"" after the client's last byte."""
         await self._readable.wait()
-        data = bytes(self._inbox)
+        data = bytes(self._inbox if max_bytes is None else self._inbox[:max_bytes])
         self.drop(len(data))
         return data
 
@@ -489,6 +505,7 @@ class Wire:
     def drop(self, size_bytes: int) -> None:
         """Take so many bytes of what is waiting as read."""
         del self._inbox[:size_bytes]
+        self._unread.set(len(self._inbox))
         if not self._ended and not self._inbox:
             self._readable.clear()
         if self._reading_paused and not self._inbox:

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
-from dqlite_py.http.budget import Budget
+from dqlite_py.http.budget import Budget, UnreadInput
 from dqlite_py.http.h2.connection import Connection
 from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.request_head import RequestHead
@@ -66,6 +66,7 @@ class H2WebCall:
         self._budget = budget
         self._patience = patience  # with a body that does not come
         self._chunks = bytearray()  # one, however small the pieces that come
+        self._unread = UnreadInput(budget, self._give_up)
         self._client_done = False
         self._arrived: asyncio.Future[None] | None = None
         self._room: asyncio.Future[None] | None = None
@@ -79,6 +80,7 @@ class H2WebCall:
         """Start the handler."""
         self._client_done = ended
         self._task = self._host.owner.create_task(self._run())
+        self._task.add_done_callback(self._ended)
 
     # --- from the connection ---
 
@@ -88,6 +90,7 @@ class H2WebCall:
             return
         if data:
             self._chunks += data
+            self._unread.set(len(self._chunks))
         self._client_done = ended
         if self._arrived is not None and not self._arrived.done():
             self._arrived.set_result(None)
@@ -141,6 +144,15 @@ class H2WebCall:
             await self._room
 
     # --- inside ---
+
+    def _give_up(self) -> None:
+        self._host.cut("unread_input")
+        self._break_off(ErrorCode.ENHANCE_YOUR_CALM)
+        self.reset(ErrorCode.ENHANCE_YOUR_CALM)
+
+    def _ended(self, _task: object) -> None:
+        self._unread.close()
+        self._chunks.clear()  # otherwise it would wait for the garbage collector
 
     async def _run(self) -> None:
         # Most bodies come in the read that brought the head.
@@ -206,6 +218,7 @@ class H2WebCall:
         chunk = bytes(self._chunks)
         if chunk:
             self._chunks.clear()
+            self._unread.set(0)
             self._patience.came(len(chunk))
             self._host.connection.consumed(self._stream, len(chunk))
             self._host.wrote()

@@ -138,11 +138,12 @@ class _Share:
     def __init__(self, budget: Budget | None) -> None:
         self._budget = budget
         self._held_bytes = 0
+        self._has_given_way = False  # more of the body can arrive before the timeout fires
 
     def take(self, size_bytes: int) -> None:
         if self._budget is None:
             return
-        if not self._budget.take(size_bytes, self):
+        if self._has_given_way or not self._budget.take(size_bytes, self):
             raise BodyUnusable(503, TOO_MUCH)
         self._held_bytes += size_bytes
 
@@ -153,6 +154,7 @@ class _Share:
             self._held_bytes = 0
 
     def give_way(self) -> None:
+        self._has_given_way = True
         self.give_back()
         self.patience.reschedule(asyncio.get_running_loop().time())
 

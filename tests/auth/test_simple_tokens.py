@@ -83,6 +83,15 @@ def test_logging_in_wants_the_password_of_a_user_that_has_one(etcd: SingleAuth) 
         etcd.log_in("alice", "wonder")
 
 
+def test_a_huge_login_is_refused_without_waiting_for_a_check(
+    etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr("dqlite_py.auth.passwords.Passwords.match")
+    for name, password in (("alice", "w" * 100_000), ("n" * 100_000, "wonder")):
+        with pytest.raises(refusals.WrongPassword):
+            etcd.log_in(name, password)
+
+
 def test_a_user_whose_password_was_taken_away_cannot_log_in(etcd: SingleAuth) -> None:
     etcd.change(rpc.AuthUserChangePasswordRequest(name="alice"), etcd.root)
     for password in ("", "wonder"):

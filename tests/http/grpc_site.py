@@ -23,6 +23,7 @@ from tests.kit.fake_transport import FakeTransport, settle
 from tests.kit.loop import run_virtual
 
 LIMITS = GrpcLimits(max_message_bytes=1_000, stream_queue_bytes=2_000, partial_bytes=10_000)
+ROOMY = GrpcLimits(max_message_bytes=1_000, stream_queue_bytes=2_000, partial_bytes=300_000)
 WIDE = h2.settings((h2.INITIAL_WINDOW_SIZE, h2.LARGEST_WINDOW)) + h2.window_update(0, 2**30)
 PIECE = 16_384
 

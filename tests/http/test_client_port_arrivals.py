@@ -9,7 +9,7 @@ import pytest
 
 from dqlite_py.http.connections import ConnectionLimits
 from dqlite_py.http.grpc.service import Code
-from tests.http.grpc_site import WIDE, Echo, Peer, Site, serving
+from tests.http.grpc_site import ROOMY, WIDE, Echo, Peer, Site, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import replies, settle
 
@@ -125,7 +125,7 @@ def test_a_line_without_end_is_refused_by_http_1(said: bytes) -> None:
         await settle()
         assert bytes(transport.sent).startswith((b"HTTP/1.1 400 ", b"HTTP/1.1 431 "))
 
-    serving(scene)
+    serving(scene, limits=ROOMY)
 
 
 @pytest.mark.parametrize("agreed", ["http/1.1", None])

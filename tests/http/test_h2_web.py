@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
+from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2_protocol import H2Times
 from dqlite_py.http.h2_web import REST_S
 from dqlite_py.http.web import TOO_MUCH
-from tests.http.grpc_site import Answer, Peer, Site, serving
+from tests.http.grpc_site import ROOMY, Answer, Peer, Site, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
@@ -258,7 +259,30 @@ def test_a_handler_that_reads_nothing_shuts_the_window() -> None:
         await peer.send(h2.data(1, b"the end", end_stream=True))
         assert answer.head["x-size"] == str(16 * 16_384 + 7)
 
-    serving(scene, web=late)
+    serving(scene, web=late, limits=ROOMY)
+
+
+def test_bodies_that_no_handler_reads_count_against_the_budget() -> None:
+    async def waits(request: Any, response: Any) -> None:
+        await asyncio.Event().wait()  # as for a password check
+
+    async def scene(site: Site) -> None:
+        head = b"POST /db/query HTTP/1.1\r\nHost: h\r\nContent-Length: 999999\r\n\r\n"
+        oldest, newest = site.arrive(), site.arrive()
+        oldest.receive(head + bytes(130_000))
+        peer = await site.connect()
+        second = await ask(peer, fields("POST"), *[bytes(16_384)] * 8, end=False)
+        assert (oldest.lost, second.reset) == (False, None)
+        newest.receive(head + bytes(200_000))
+        await peer.send()
+        assert (oldest.lost, second.reset, newest.lost) == (
+            True,
+            ErrorCode.ENHANCE_YOUR_CALM,
+            False,
+        )
+
+    site = serving(scene, web=waits, limits=ROOMY)
+    assert site.counted[:2] == ["unread_input"] * 2
 
 
 async def greedy(request: Any, response: Any) -> None:
