@@ -25,6 +25,8 @@ FOLDERS: Final = ("dqlite_py", "tests", "jepsen", "bench")
 SERVER: Final = "dqlite_py/__main__.py"
 STARTS_SERVERS: Final = "tests/kit/products.py"
 FIRST: Final = "tests/integration/test_start_and_stop.py"  # whatever changed, a server still serves
+# It saturates the CPUs and forbids elections and timeouts, so no other test may run beside it.
+ALONE: Final = "tests/jepsen/test_harness_noisy.py"
 OF_TOOLS: Final = ("jepsen", "bench")
 PASSED: Final = Path(sys.prefix) / "tools-passed.json"
 PROCESSES: Final = 4  # twice the cores of a small machine: tests of servers wait half of their time
@@ -133,7 +135,10 @@ def run_all(sources: Mapping[str, str]) -> int:
     passed = json.loads(PASSED.read_text()) if PASSED.exists() else {}
     left_out = tuple(f"tests/{tool}/" for tool in OF_TOOLS if passed.get(tool) == now[tool])
     tests = [path for path in sources if is_test(path) and not path.startswith(left_out)]
+    alone_code = run([ALONE], "--numprocesses", "0") if ALONE in tests else 0
+    tests = [path for path in tests if path != ALONE]
     code = run(sorted(tests, key=lambda path: "pytest.mark.process" not in sources[path]))
+    code = code or alone_code
     if code == 0:
         PASSED.write_text(json.dumps(now))
     return code
@@ -153,7 +158,7 @@ def main() -> int:
     }
     if not given.changed:
         return run_all(sources)
-    tests = nearest(changed_files(), sources)
+    tests = [path for path in nearest(changed_files(), sources) if path != ALONE]
     return run(tests, "-q", "--seconds", str(given.seconds)) if tests else 0
 
 

@@ -42,6 +42,11 @@ class FairQueue:
         self._penalties: dict[Path, int] = {}  # ranks, the oldest first
 
     @property
+    def waiting(self) -> int:
+        """The number of callers that wait for a slot."""
+        return self._root.size
+
+    @property
     def is_idle(self) -> bool:
         """Whether no slot is in use."""
         return self._free == self._slots

@@ -11,10 +11,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from ipaddress import IPv6Address, ip_address
+from time import monotonic
 from typing import Final, TypeVar
 
 from dqlite_py.auth.fair_queue import FairQueue, Path
 from dqlite_py.auth.refusals import PasswordTooLong
+from dqlite_py.loop.throttle import THROTTLE
 
 log = logging.getLogger(__name__)
 
@@ -26,6 +28,7 @@ MAX_WAITING: Final = 1024
 # Added to the threads' nice value. A larger one would starve logins on a busy machine.
 NICENESS: Final = 5
 _CPUS_FOR_TWO_THREADS: Final = 4
+_UNTHROTTLED_WAITING: Final = 8
 _HOST_BITS: Final = 64  # of an IPv6 address; one machine can use them all
 
 
@@ -89,10 +92,18 @@ class Passwords:
         except BaseException:
             self._release()
             raise
-        running.add_done_callback(self._release)
+        running.add_done_callback(partial(self._pause, monotonic()))
         return await asyncio.shield(running)
 
-    def _release(self, _finished: object = None) -> None:
+    def _pause(self, began_s: float, _finished: object) -> None:
+        """Free the slot; in a flood on a busy machine, only after a pause."""
+        if self._queue.waiting > _UNTHROTTLED_WAITING and THROTTLE.note_work():
+            pause_s = THROTTLE.pause_s(monotonic() - began_s)
+            asyncio.get_running_loop().call_later(pause_s, self._release)
+        else:
+            self._release()
+
+    def _release(self) -> None:
         self._queue.release()
         if self._queue.is_idle and self._executor is not None:
             self._executor.shutdown(wait=False)

@@ -23,6 +23,7 @@ from dqlite_py.cli.logs import STDERR, are_logs_read, reopen_logs, set_up_loggin
 from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, ServerConfig, load, parsing
 from dqlite_py.errors import DqliteError, Fatal, InvalidSetting, InvariantBroken, StartRefused
 from dqlite_py.journal.datadir import DataDir
+from dqlite_py.loop.throttle import THROTTLE
 from dqlite_py.server.backup_checks import probe_destinations, require_valid_backup_settings
 from dqlite_py.server.membership import let_witness_join, reset_cluster
 from dqlite_py.server.server import FLUSH_LIMIT_S, Host, Server, run_until
@@ -126,7 +127,12 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     process = ServerProcess(config, ServiceManager(os.environ), reload, _spare_the_collector)
     process.heed_signals()
-    chores = process.report(), memory.keep_small(), _exit_despite_statements(process.stop)
+    chores = (
+        process.report(),
+        memory.keep_small(),
+        _exit_despite_statements(process.stop),
+        THROTTLE.regulate(config.limits.sql_min_cpu_percent / 100, process.etcd_activity),
+    )
     beside = [asyncio.ensure_future(one) for one in chores]
     try:
         with watching(config.limits.sql_memory_bytes, owns_process=True):
@@ -278,6 +284,13 @@ class ServerProcess:
             return f"{member} waits for a leader"
         role = "leader" if replica.is_leader else "follower"
         return f"{member} serves as {role}, {len(replica.members())} members"
+
+    def etcd_activity(self) -> tuple[int, int] | None:
+        """Return a value that changes whenever keys are written, or read from this server."""
+        if self._server is None:
+            return None
+        keys = self._server.services.keys
+        return keys.revision, keys.range_requests
 
     def _opened(self, server: Server) -> None:
         self._server = server

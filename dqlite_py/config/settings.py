@@ -181,6 +181,13 @@ class LimitConfig:
         "30s",
         "Processor time that an SQL query may take until its next row.",
     )
+    sql_min_cpu_percent: int = setting(
+        "sql-min-cpu-percent",
+        parsing.integer(1, 100),
+        5,
+        "Percentage of a CPU to which SQL may be throttled while etcd requests are being delayed; "
+        "100 disables the throttle.",
+    )
     sql_memory_bytes: int = setting(
         "sql-memory-limit",
         parsing.integer_or_zero(16 << 20),

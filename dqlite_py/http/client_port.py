@@ -16,6 +16,7 @@ from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from dqlite_py.http.acceptor import Acceptor
 from dqlite_py.http.connections import (
     ConnectionLimits,
     Connections,
@@ -36,9 +37,6 @@ if TYPE_CHECKING:
     from dqlite_py.http.h1 import Http1Protocol
 
 BACKLOG = 1024
-# libuv accepts one connection per descriptor and iteration. In a flood the loop is busy, and new
-# clients would wait behind a full accept queue, so each socket is watched through several.
-ACCEPTS_PER_ITERATION = 64
 TICK_S = 1.0
 CANCEL_S = 1.0  # for handlers to end that are told to
 LAST_BYTES_S = 0.2  # for clients to take what was sent when the server stops
@@ -83,7 +81,7 @@ class ClientPort:
         self.connections = Connections(setting.connections, setting.count)
         self.owner = TaskOwner(lambda error: setting.h2.web_failed("a task", error))
         self.loop = asyncio.get_running_loop()
-        self._servers: list[asyncio.Server] = []
+        self._servers: list[asyncio.Server | Acceptor] = []
         self._sockets: dict[str, int] = {}  # paths of unix sockets, each with its inode
         self._ticking: asyncio.Task[Any] | None = None
         self.leaving = False
@@ -142,7 +140,7 @@ class ClientPort:
         await self.owner.ended()
         await self.connections.emptied()
 
-    async def _listen(self, bind: Bind) -> list[asyncio.Server]:
+    async def _listen(self, bind: Bind) -> list[asyncio.Server | Acceptor]:
         """Accept in the clear: a connection is counted before it costs a handshake."""
 
         def arriving() -> Arriving | Handshake:
@@ -152,18 +150,17 @@ class ClientPort:
             server = await self.loop.create_unix_server(arriving, bind.path, backlog=BACKLOG)
             self._sockets[bind.path] = os.stat(bind.path).st_ino
             return [server]
+        servers: list[asyncio.Server | Acceptor]
         if bind.sockets:
-            copies = [one.dup() for one in bind.sockets for _ in range(ACCEPTS_PER_ITERATION - 1)]
-            servers = [
-                await self.loop.create_server(arriving, sock=one, backlog=BACKLOG)
-                for one in (*bind.sockets, *copies)
-            ]
+            for one in bind.sockets:
+                one.listen(BACKLOG)
+            servers = [Acceptor(one, arriving, self.owner) for one in bind.sockets]
         else:
             servers = [
                 await self.loop.create_server(arriving, bind.host, bind.port, backlog=BACKLOG)
             ]
-        for server in servers:
-            keep_alive(server)
+        for listening in servers:
+            keep_alive(listening)
         return servers
 
     async def _tick(self) -> None:
@@ -191,7 +188,7 @@ def _unlink(path: str, inode: int) -> None:
             os.unlink(path)
 
 
-def keep_alive(server: asyncio.Server) -> None:
+def keep_alive(server: asyncio.Server | Acceptor) -> None:
     """Let the kernel probe the connections of a listening server, and end those of vanished peers.
 
     HTTP/1.1 has no pings: without this a client that vanished while its watch was silent would be
@@ -370,7 +367,8 @@ class Arriving(asyncio.Protocol):
         protocol.connection_made(transport)
         if speaks_h2:
             register_with_tls(protocol, transport)
-        protocol.data_received(self._first)
+        first, self._first = self._first, b""
+        protocol.data_received(first)
 
     def _h2(self, transport: asyncio.Transport) -> H2Protocol:
         port = self._port
@@ -396,6 +394,7 @@ class _Http1:
         web = within_budget(setting.web, setting.grpc.budget)
         self.protocol = Http1Protocol(web, port.h1, port.owner, setting.web_failed, secure, self)
         self.protocol.turns = port.connections.tenant_turns
+        self.protocol.budget = setting.grpc.budget
         self.protocol.tenant_paths = setting.tenant_paths
         asker = self.protocol.asker
         asker.on_tenant = partial(port.connections.assign, self, asker)

@@ -66,6 +66,7 @@ class KvService:
         self._points = PointReads(replica, machine, self._reader)
         self._max_request_bytes = max_request_bytes - envelope_bytes(max_request_bytes)
         self._max_txn_ops = max_txn_ops
+        self.range_requests = 0
         self._counts = Counts()
         self._long_lists = LongLists(replica, machine, self._read_interval, self._counts)
         self._compaction_waiters: list[tuple[int, asyncio.Future[None]]] = []
@@ -81,6 +82,7 @@ class KvService:
         self, request: rpc_pb2.RangeRequest, caller: Caller | None = None
     ) -> Awaitable[rpc_pb2.RangeResponse]:
         """Return keys of an interval: linearizable, or local state if ``serializable``."""
+        self.range_requests += 1
         validation.check_range(request)
         # A member without a schema has not heard from any leader yet and has nothing to serve.
         machine = self._machine
@@ -136,6 +138,7 @@ class KvService:
 
         With ``flowing`` it may be a LongRange, most of which is read only as it is taken.
         """
+        self.range_requests += 1
         validation.check_range(request)
         if not (request.serializable and self._machine.has_schema):
             await self._replica.barrier()

@@ -6,13 +6,19 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from typing import Final
+
+from dqlite_py.loop.throttle import THROTTLE
+
+_COST_FACTOR: Final = 2  # the work that is counted here causes at least as much again
 
 
 class LoopShare:
     """Defers work once ``budget_s`` is spent in one iteration. Event loop only.
 
     Deferred work runs in later iterations, with the tenants taking turns. Everything else on the
-    loop therefore waits for the budget and one piece of work, however much is queued.
+    loop therefore waits for the budget and one piece of work, however much is queued. While
+    tenants are throttled, a pause follows each budget.
     """
 
     def __init__(self, budget_s: float) -> None:
@@ -48,7 +54,11 @@ class LoopShare:
     def _close(self) -> None:
         if not self.is_spent:
             self.is_spent = True
-            asyncio.get_running_loop().call_soon(self._run_deferred)
+            loop = asyncio.get_running_loop()
+            if THROTTLE.note_work() and self._spent_s > 0:
+                loop.call_later(THROTTLE.pause_s(self._spent_s * _COST_FACTOR), self._run_deferred)
+            else:
+                loop.call_soon(self._run_deferred)
 
     def _run_deferred(self) -> None:
         queues, self._spent_s = self._queues, 0.0

@@ -12,6 +12,7 @@ from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.space import Floors
 from dqlite_py.replica.space_ledger import NO_COST, Cost, Shortage, SpaceLedger
 from dqlite_py.sqlite.statements import FULL, StatementError
+from dqlite_py.system.time_slices import renew_slice
 
 # Deletions may enlarge a database by this much while its disk is full: they write idempotency
 # records and the change feed.
@@ -67,6 +68,7 @@ class WriteBudget:
 
     def spend(self, written_bytes: int, size_bytes: int) -> StatementError | None:
         """See ``Budget.spend``. The machine checks the quota exactly when a request ends."""
+        renew_slice()  # a few steps of a statement can write hundreds of megabytes
         quota_bytes, intent = self._hosted.record.quota_bytes, self._intent
         if not intent.is_limited:
             return None

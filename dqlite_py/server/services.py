@@ -149,7 +149,7 @@ class Services:
             self._world.clock.now_s,
             election_timeout_s=self._limits.election_timeout_s,
         )
-        keys = KvService(
+        self.keys = keys = KvService(
             replica,
             machine,
             max_request_bytes=limits.max_request_bytes,

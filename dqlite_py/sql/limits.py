@@ -7,7 +7,9 @@ import time
 from collections.abc import Callable
 
 from dqlite_py.records import dataclass
+from dqlite_py.sqlite.readers import is_read_stopped
 from dqlite_py.sqlite.statements import INTERRUPTED, StatementError
+from dqlite_py.sqlite.supervisor import SUPERVISOR
 from dqlite_py.system.memory import page_faults
 from dqlite_py.system.time_slices import wait_for_slice
 
@@ -57,7 +59,7 @@ class Work:
 
     def begin(self) -> None:
         """Count from now on; called by the thread that works."""
-        wait_for_slice(self._tenant)
+        wait_for_slice(self._tenant, self._is_cancelled)
         self._thread = _current_thread()
         self._ends_s = self._used_s() + self._limit_s
 
@@ -66,7 +68,7 @@ class Work:
 
         Most requests end before. To ask the system costs as much as a part of a small write.
         """
-        wait_for_slice(self._tenant)
+        wait_for_slice(self._tenant, self._is_cancelled)
         self._thread = _current_thread()
         self._ends_s = None
 
@@ -76,8 +78,11 @@ class Work:
             self.begin()
             return self.stopped
         if not self.stopped:
-            wait_for_slice(self._tenant)
+            wait_for_slice(self._tenant, self._is_cancelled)
         return self.stopped or self._used_s() > self._ends_s
+
+    def _is_cancelled(self) -> bool:
+        return self.stopped or SUPERVISOR.is_interrupted(self) or is_read_stopped()
 
     def is_overdue(self) -> bool:
         """(watchdog) Like ``is_over`` for another thread than the one that works; never sleeps."""

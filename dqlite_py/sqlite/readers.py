@@ -58,6 +58,12 @@ def current_stop() -> Stop:
     return _CURRENT.get()
 
 
+def is_read_stopped() -> bool:
+    """Return whether this thread is running a read that has to end."""
+    stop = _CURRENT.get(None)
+    return stop is not None and stop.is_due()
+
+
 def stop_with_current_read(session: object) -> None:
     """(reader) Interrupt the statements of a second connection when this thread's read is."""
     assert isinstance(session, apsw.Connection)

@@ -114,6 +114,11 @@ class Execution:
         finally:
             self._is_stopping = False
 
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether another thread has interrupted the statement. Only its own thread asks."""
+        return self.stop_reason is not None or self._connection.is_interrupted
+
     def finish(self) -> None:
         """Undo the effect of ``stop`` on the connection; later calls of ``stop`` do nothing."""
         # ``stop`` sets its flag before it reads ours, so it either sees ours or is seen here.
@@ -187,6 +192,10 @@ class Supervisor:
         execution.finish()
         self.running.discard(execution)
         self.apply_hard_limit()
+
+    def is_interrupted(self, deadline: Deadline) -> bool:
+        """Return whether the statement that runs under this deadline has been interrupted."""
+        return any(one.deadline is deadline and one.is_interrupted for one in list(self.running))
 
     def has_grown(self, execution: Execution) -> bool:
         """Return whether the heap has grown noticeably since a statement began."""

@@ -14,6 +14,7 @@ import apsw
 
 from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.sqlite.scratch_vfs import UnlockedFile
+from dqlite_py.system.time_slices import renew_slice
 from dqlite_py.vfs.sums import PageSums
 from dqlite_py.vfs.wal import MainFileOpener, NodeVFS, VirtualWal
 
@@ -124,6 +125,7 @@ class _File:
             raise _failure(error) from error
 
     def pwrite(self, data: bytes, offset: int) -> None:
+        renew_slice()  # a sorter can work for seconds between two progress reports
         try:
             self._owner.grow(self._serial, offset + len(data), self._require_room)
             self._file.pwrite(data, offset)

@@ -4,6 +4,7 @@ Every database has threads of its own, so the operating system would give a user
 statements most of the CPU, and all of these threads would compete with the event loop for the GIL.
 Instead, such a thread calls ``wait_for_slice`` whenever SQLite reports progress, and sleeps there
 until it is its tenant's turn. The scheduler belongs to the process, as the GIL does.
+While tenants are throttled (``loop/throttle``), a pause follows each slice.
 """
 
 from __future__ import annotations
@@ -11,8 +12,11 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
-from time import monotonic
+from collections.abc import Callable
+from time import monotonic, sleep, thread_time
 from typing import Final
+
+from dqlite_py.loop.throttle import MAX_PAUSE_S, THROTTLE
 
 SLICE_S: Final = 0.004
 """A job that has had one full slice is long, and competes for the few places of long jobs."""
@@ -26,10 +30,12 @@ _MAX_POLL_S: Final = 0.5
 class Job:
     """One thread's current job, as the scheduler sees it."""
 
-    __slots__ = ("is_long", "since_s", "tenant", "wakeup")
+    __slots__ = ("cpu_s", "is_cancelled", "is_long", "since_s", "tenant", "wakeup")
 
     def __init__(self, tenant: str) -> None:
         self.tenant = tenant
+        self.is_cancelled: Callable[[], bool] = bool  # if so, it ends without waiting for a slice
+        self.cpu_s: float | None = None  # of its thread at the start of a throttled slice
         self.is_long = False
         self.since_s: float | None = None  # the start of its slice; None while it has none
         self.wakeup: threading.Lock | None = None  # locked while its thread sleeps
@@ -45,6 +51,7 @@ class RoundRobin:
         self._places = places
         self.running: dict[Job, float] = {}  # with the start of each slice, the oldest first
         self.waiting = 0
+        self.resumes_s = 0.0  # the end of the pause before the next slice
         self._queues: dict[str, deque[Job]] = {}  # by tenant, in the order of their turns
 
     def add(self, job: Job, now_s: float) -> list[Job]:
@@ -60,13 +67,21 @@ class RoundRobin:
         self.running.pop(job, None)
         return self.assign(now_s) if self.waiting else []
 
+    def withdraw(self, job: Job) -> None:
+        """Take a waiting job out of its queue."""
+        queue = self._queues[job.tenant]
+        queue.remove(job)
+        self.waiting -= 1
+        if not queue:
+            del self._queues[job.tenant]
+
     def assign(self, now_s: float) -> list[Job]:
         """Fill the places that are free, or whose lease has expired."""
         running, queues, started = self.running, self._queues, []
         while queues:
             if len(running) >= self._places:
                 oldest, since_s = next(iter(running.items()))
-                if now_s - since_s < LEASE_S:
+                if now_s - since_s < LEASE_S + THROTTLE.pause_s(LEASE_S):
                     break
                 del running[oldest]
             tenant = next(iter(queues))
@@ -75,7 +90,7 @@ class RoundRobin:
             if queue:
                 queues[tenant] = queue
             self.waiting -= 1
-            running[job] = job.since_s = now_s
+            running[job] = job.since_s = max(now_s, self.resumes_s)
             started.append(job)
         return started
 
@@ -95,24 +110,46 @@ class Scheduler:
         """Return when the job has a new slice. One that has had a slice is long from now on."""
         with self._lock:
             now_s = monotonic()
+            self._charge(job, now_s)
             if job.since_s is not None and not job.is_long:
                 job.is_long = True
                 _wake(self._short.remove(job, now_s))
             places = self._long if job.is_long else self._short
             _wake(places.add(job, now_s))
-            if job.since_s is not None:
-                return
-            job.wakeup = wakeup = threading.Lock()
-            wakeup.acquire()
+            if job.since_s is None:
+                job.wakeup = threading.Lock()
+                job.wakeup.acquire()
+            wakeup = job.wakeup
+        if wakeup is not None:
+            self._sleep_in_queue(job, places, wakeup)
+        if THROTTLE.note_work() and job.since_s is not None:
+            sleep(max(0.0, job.since_s - monotonic()))
+            job.cpu_s = thread_time()
+
+    def _sleep_in_queue(self, job: Job, places: RoundRobin, wakeup: threading.Lock) -> None:
         # The sleepers check for expired leases: together, about once per lease.
         while not wakeup.acquire(timeout=min(LEASE_S * max(1, places.waiting), _MAX_POLL_S)):
+            is_cancelled = job.is_cancelled()
             with self._lock:
                 _wake(places.assign(monotonic()))
+                if is_cancelled and job.since_s is None:
+                    places.withdraw(job)
+                    job.wakeup = None
+                    return
+
+    def _charge(self, job: Job, now_s: float) -> None:
+        """Add the pause for the slice that a job has just used."""
+        if job.cpu_s is not None:
+            places = self._long if job.is_long else self._short
+            pause_s, job.cpu_s = THROTTLE.pause_s(thread_time() - job.cpu_s), None
+            places.resumes_s = min(max(places.resumes_s, now_s) + pause_s, now_s + MAX_PAUSE_S)
 
     def release(self, job: Job) -> None:
         """Free the job's place."""
         with self._lock:
-            _wake((self._long if job.is_long else self._short).remove(job, monotonic()))
+            now_s = monotonic()
+            self._charge(job, now_s)
+            _wake((self._long if job.is_long else self._short).remove(job, now_s))
 
 
 def _wake(jobs: list[Job]) -> None:
@@ -140,9 +177,10 @@ def enroll_thread() -> None:
     _THREAD.may_sleep = True
 
 
-def wait_for_slice(tenant: str) -> None:
+def wait_for_slice(tenant: str, is_cancelled: Callable[[], bool] | None = None) -> None:
     """Return at once while this thread's slice lasts; otherwise sleep until it has the next one.
 
+    The sleep ends early once ``is_cancelled``, or the one last given for this job, returns True.
     Does nothing on a thread that is not enrolled, such as that of the event loop.
     """
     job = _THREAD.job
@@ -153,6 +191,7 @@ def wait_for_slice(tenant: str) -> None:
     elif job.since_s is not None and monotonic() - job.since_s < SLICE_S:
         return
     job.tenant = tenant  # a batch of writes has requests of several tenants
+    job.is_cancelled = is_cancelled or job.is_cancelled
     _SCHEDULER.wait(job)
 
 

@@ -1,0 +1,101 @@
+"""Slows tenants down while the event loop is too late for the requests that have priority.
+
+Fair turns bound what tenants do in one iteration of the loop, but not how much CPU time they take
+from it. On a machine without an idle CPU, each runnable thread delays the loop. So each kind of
+tenant work pauses after it has run, in proportion to its cost, and the loop's own lateness sets
+the proportion. Thread priorities cannot do this: a thread of low priority that is preempted while
+it holds the GIL stops the loop too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from functools import partial
+from time import monotonic
+from typing import Final
+
+SAMPLE_S: Final = 0.01
+SAMPLES_PER_WINDOW: Final = 10
+LATE_S: Final = 0.004  # a sample that comes so much later than planned
+LATE_SAMPLES: Final = 2  # in a window; one alone is often the server's own work, such as a list
+RECOVERY_FACTOR: Final = 1.15
+MAX_PAUSE_S: Final = 0.5
+ACTIVE_FOR_S: Final = 2.0  # after the last work of a tenant, or the last request with priority
+
+
+class Throttle:
+    """The share of time for which each kind of tenant work may run; 1 means no pauses."""
+
+    def __init__(self) -> None:
+        self.share = 1.0
+        self._was_used = False
+        self._wake: Callable[[], object] | None = None  # set while ``regulate`` is idle
+
+    def note_work(self) -> bool:
+        """(any thread) Report that a tenant is active, and return whether it has to pause."""
+        self._was_used = True
+        if (wake := self._wake) is not None:
+            self._wake = None
+            wake()
+        return self.share < 1.0
+
+    def pause_s(self, cost_s: float) -> float:
+        """(any thread) Return the pause that is due after work that took ``cost_s`` of CPU time."""
+        return min(cost_s * (1.0 / self.share - 1.0), MAX_PAUSE_S)
+
+    def adjust(self, late_samples: int, min_share: float) -> None:
+        """Halve the share after a late window, and raise it slowly after a punctual one."""
+        if late_samples >= LATE_SAMPLES:
+            self.share = max(self.share / 2, min_share)
+        elif not late_samples:
+            self.share = min(self.share * RECOVERY_FACTOR, 1.0)
+
+    async def regulate(self, min_share: float, priority_work: Callable[[], object]) -> None:
+        """Adjust the share until cancelled. It sets no timer while tenants are idle.
+
+        ``priority_work`` returns a value that changes with each request that has priority.
+        Without such requests, tenants are never slowed down.
+        """
+        loop, active = asyncio.get_running_loop(), asyncio.Event()
+        try:
+            while True:
+                active.clear()
+                self._wake = partial(loop.call_soon_threadsafe, active.set)
+                await active.wait()
+                await self._regulate_while_active(min_share, priority_work)
+                self.share = 1.0
+        finally:
+            self._wake, self.share = None, 1.0
+
+    async def _regulate_while_active(
+        self, min_share: float, priority_work: Callable[[], object]
+    ) -> None:
+        seen, priority_s, tenant_s = priority_work(), -math.inf, monotonic()
+        while (now_s := monotonic()) - tenant_s < ACTIVE_FOR_S:
+            if self._was_used:
+                self._was_used, tenant_s = False, now_s
+            if (current := priority_work()) != seen:
+                seen, priority_s = current, now_s
+            if now_s - priority_s < ACTIVE_FOR_S:
+                self.adjust(await _late_samples(), min_share)
+            else:
+                self.share = 1.0
+                await asyncio.sleep(SAMPLE_S * SAMPLES_PER_WINDOW)
+
+
+async def _late_samples() -> int:
+    """Return how many timers of a window were late; the window ends early if enough were."""
+    late = 0
+    for _ in range(SAMPLES_PER_WINDOW):
+        began_s = monotonic()
+        await asyncio.sleep(SAMPLE_S)
+        late += monotonic() - began_s > SAMPLE_S + LATE_S
+        if late >= LATE_SAMPLES:
+            break
+    return late
+
+
+THROTTLE: Final = Throttle()
+"""One for the process, like the GIL. Only a server that has its process to itself regulates it."""

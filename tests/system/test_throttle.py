@@ -1,0 +1,131 @@
+"""Tenants are slowed down only while the event loop is late for requests that have priority."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections.abc import Iterator
+from itertools import count
+
+import pytest
+
+from dqlite_py.api.serving import connection_limits
+from dqlite_py.http import acceptor
+from dqlite_py.http.owner import TaskOwner
+from dqlite_py.loop import throttle
+from dqlite_py.loop.share import LoopShare
+from dqlite_py.loop.throttle import THROTTLE
+from dqlite_py.system import time_slices
+from dqlite_py.system.time_slices import Job, Scheduler
+from tests.kit.loop import run_virtual
+
+MIN_SHARE = 0.05
+
+
+@pytest.fixture(autouse=True)
+def _unthrottled_afterwards() -> Iterator[None]:
+    yield
+    THROTTLE.share = 1.0
+
+
+@pytest.mark.parametrize(
+    ("is_late", "has_priority_work", "share"),
+    [(True, True, MIN_SHARE), (True, False, 1.0), (False, True, 1.0)],
+)
+def test_the_share_follows_lateness_and_recovers(
+    is_late: bool, has_priority_work: bool, share: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        loop, lateness = asyncio.get_running_loop(), count()
+        step_s = [2 * throttle.LATE_S if is_late else 0.0]
+        monkeypatch.setattr(throttle, "monotonic", lambda: loop.time() + next(lateness) * step_s[0])
+        requests = count(step=int(has_priority_work))
+        regulating = asyncio.ensure_future(THROTTLE.regulate(MIN_SHARE, requests.__next__))
+
+        async def work(seconds: int) -> None:
+            for _ in range(20 * seconds):
+                THROTTLE.note_work()
+                await asyncio.sleep(0.05)
+
+        await work(1)
+        assert THROTTLE.share == share
+        step_s[0] = 0.0
+        await work(3)
+        assert THROTTLE.share == 1.0
+        await asyncio.sleep(2 * throttle.ACTIVE_FOR_S)
+        looks = next(lateness)
+        await asyncio.sleep(60)
+        assert next(lateness) == looks + 1, "an idle server sets no timer"
+        regulating.cancel()
+
+    run_virtual(main)
+
+
+@pytest.mark.parametrize(("share", "paused_s"), [(1.0, 0.0), (0.1, 0.18)])
+def test_work_on_the_loop_pauses_in_proportion_to_its_cost(share: float, paused_s: float) -> None:
+    async def main() -> None:
+        THROTTLE.share, turns, now_s = share, LoopShare(0.001), asyncio.get_running_loop().time
+        began_s = now_s()
+        for _ in range(11):
+            await turns.admit("tenant", 0.001)
+        assert now_s() - began_s == pytest.approx(paused_s, abs=0.001)
+
+    run_virtual(main)
+
+
+def test_a_thread_pauses_after_each_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    slept, cpu_s = [], count(step=0.004)
+    monkeypatch.setattr(time_slices, "monotonic", lambda: sum(slept))
+    monkeypatch.setattr(time_slices, "sleep", slept.append)
+    monkeypatch.setattr(time_slices, "thread_time", cpu_s.__next__)
+    THROTTLE.share, scheduler, job = 0.1, Scheduler(1, 1), Job("a")
+    for _ in range(12):
+        scheduler.wait(job)
+    assert slept == pytest.approx([0.0, 0.0, *[0.036] * 10])
+
+
+def test_a_cancelled_job_does_not_wait_for_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time_slices, "LEASE_S", 3600.0)
+    monkeypatch.setattr(time_slices, "_MAX_POLL_S", 0.001)
+    scheduler, holder, cancelled, later = Scheduler(1, 1), Job("a"), Job("a"), Job("a")
+    scheduler.wait(holder)
+    cancelled.is_cancelled = lambda: True
+    waiting = threading.Thread(target=scheduler.wait, args=(cancelled,), daemon=True)
+    waiting.start()
+    waiting.join(30)
+    assert not waiting.is_alive()
+    scheduler.release(holder)
+    scheduler.wait(later)
+    assert (cancelled.since_s, later.since_s is not None) == (None, True)
+
+
+@pytest.mark.parametrize("share", [1.0, MIN_SHARE])
+def test_every_waiting_connection_is_accepted(share: float) -> None:
+    class Greeting(asyncio.Protocol):
+        def connection_made(self, transport) -> None:
+            transport.write(b"hello")
+            transport.close()
+
+    async def greeted(address: tuple[str, int]) -> bytes:
+        reader, writer = await asyncio.open_connection(*address)
+        try:
+            return await reader.read()
+        finally:
+            writer.close()
+
+    async def main() -> None:
+        THROTTLE.share, failures = share, []
+        listener, clients = socket.create_server(("127.0.0.1", 0), backlog=128), 3 * acceptor.BATCH
+        accepting = acceptor.Acceptor(listener, Greeting, TaskOwner(failures.append))
+        greetings = await asyncio.gather(*(greeted(listener.getsockname()) for _ in range(clients)))
+        accepting.close()
+        assert (greetings, failures) == ([b"hello"] * clients, [])
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+
+
+def test_little_memory_allows_fewer_connections() -> None:
+    assert connection_limits(1 << 20, 2 << 30).connections == 10_000
+    small = connection_limits(1 << 20, 512 * 10**6)
+    assert (small.connections, small.connections_of_address) == (3125, 1562)
