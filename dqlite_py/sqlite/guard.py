@@ -21,7 +21,7 @@ from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.connection_limits import ConnectionLimits
 from dqlite_py.sqlite.connection_state import DATA_VERSION, SWITCHES, StateInForce
 from dqlite_py.sqlite.costs import VALUE_BYTES_MAX
-from dqlite_py.sqlite.haste import Haste
+from dqlite_py.sqlite.haste import REFUSED_PRAGMAS, Haste
 from dqlite_py.sqlite.nesting import WRITES_MAX
 from dqlite_py.sqlite.renewal import Schema
 from dqlite_py.sqlite.schema_identity import SchemaIdentity
@@ -332,6 +332,8 @@ class Guard:
             return f"{second}() is not available" if second.lower() in _FUNCTIONS else ""
         if operation == apsw.SQLITE_PRAGMA:
             name, argument = first.lower(), second.lower()
+            if self.haste is not None and name in REFUSED_PRAGMAS:
+                return "this pragma must run on a thread"
             if name == "foreign_keys" and (argument in _ON) == self.state.keys_hold:
                 return ""
             return _judge_pragma(name, argument)

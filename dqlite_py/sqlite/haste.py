@@ -25,6 +25,10 @@ _WATCHDOG_CHECKS_MAX: Final = 2  # the first can come right after the statement 
 _REFUSED_FUNCTIONS: Final = ("json_patch", "jsonb_patch")
 # One step of a full-text or geometric query can take any time.
 _KEPT_MODULES: Final = (DATA_VERSION, "json_each", "json_tree")
+# Without views and those modules, and with replaced functions, these would have other results.
+REFUSED_PRAGMAS: Final = frozenset(
+    ("function_list", "integrity_check", "module_list", "quick_check", "table_list")
+)
 
 
 class Guarded(Protocol):

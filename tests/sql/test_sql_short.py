@@ -263,3 +263,29 @@ def test_a_database_that_has_grown_has_to_be_tried_again(
         assert counted.asked == 2
 
     play_sql(tmp_path, scene)
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT type FROM pragma_table_list ORDER BY name",
+        "SELECT ncol FROM pragma_table_list ORDER BY name",
+        "SELECT name FROM pragma_module_list WHERE name GLOB 'fts*' ORDER BY name",
+        "SELECT name FROM pragma_table_info('v')",
+        "SELECT name FROM pragma_table_xinfo('search')",
+    ],
+)
+def test_a_repeated_query_describes_views_and_virtual_tables_alike(
+    tmp_path: Path, sql: str
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        for _ in range(3):  # so that the loop's connection loads the schema after its restrictions
+            await read(leader)
+        await execute(leader, "CREATE VIRTUAL TABLE search USING fts5(body)")
+        await execute(leader, "CREATE VIEW v AS SELECT * FROM t")
+        first = rows(await read(leader, sql))
+        assert first
+        assert [rows(await read(leader, sql)) for _ in range(3)] == [first] * 3
+
+    play_sql(tmp_path, scene)
