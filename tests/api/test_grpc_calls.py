@@ -23,6 +23,7 @@ from dqlite_py.http.web import WebRequest, WebResponse
 from dqlite_py.kv.encoded import EncodedRange
 from dqlite_py.pb import health_pb2, kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
+from dqlite_py.sqlite.supervisor import OutOfMemory
 from tests.api.no_users import gate_of
 from tests.kit.fake_replica import FakeReplica
 
@@ -421,4 +422,4 @@ def test_the_table_covers_every_error_a_request_can_meet() -> None:
         if any(issubclass(cls, root) and cls is not root for root in requests)
     } - covered
     # SQL of our own that SQLite refuses is a fault of this program: INTERNAL, and reported.
-    assert missing == {StatementFailed}
+    assert missing == {StatementFailed, OutOfMemory}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 import time
 from collections.abc import Iterator
@@ -182,6 +183,16 @@ def test_databases_beside_the_keys(leader: ServerProcess) -> None:
         client.execute("counted", "CREATE TABLE t(a)")
         moved(leader, before, "dqlite_databases", "dqlite_databases_size_in_bytes")
         client.call("DropDatabase", DropDatabaseRequest(name="counted"))
+
+
+def test_disk_space(leader: ServerProcess) -> None:
+    kinds = ("keys_floor", "sql_floor", "available", "free", "size")
+    names = [f"dqlite_disk_{kind}_bytes" for kind in kinds]
+    keys_floor, sql_floor, available, free, size = map(scrape(leader).value, names)
+    disk = os.statvfs(leader.address.data_dir)
+    assert 0 < keys_floor < sql_floor
+    assert available <= free <= size == disk.f_blocks * disk.f_frsize
+    MOVED.update(names)
 
 
 def test_watching(leader: ServerProcess) -> None:

@@ -65,6 +65,7 @@ def test_entries_that_take_long_to_apply_are_counted_and_told() -> None:
             check=lambda: None,
             kick=lambda: None,
             room=asyncio.Event(),
+            lacks_space=False,
             role=Role.LEADER,
         )
         clock, limits = SimClock(asyncio.get_running_loop()), ReplicaLimits(slow_apply_s=0.2)

@@ -11,6 +11,7 @@ from dqlite_py.errors import InvariantBroken, LeaderChanged, NotLeader
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import Entry, Message, MessageKind, Role
 from dqlite_py.replica import entries
+from tests.kit.loop import SimWorker
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import (
     assert_identical,
@@ -30,7 +31,11 @@ from tests.kit.sim_scenes import (
 )
 
 
-def test_a_leader_executes_nothing_before_its_own_no_op_is_applied(tmp_path: Path) -> None:
+def test_a_leader_executes_nothing_before_its_own_no_op_is_applied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SimWorker, "run_short", SimWorker.run)  # no job escapes the delay by chance
+
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         heir = others_than(cluster, old)[0]
