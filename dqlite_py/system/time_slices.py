@@ -4,7 +4,8 @@ Every database has threads of its own, so the operating system would give a user
 statements most of the CPU, and all of these threads would compete with the event loop for the GIL.
 Instead, such a thread calls ``wait_for_slice`` whenever SQLite reports progress, and sleeps there
 until it is its tenant's turn. The scheduler belongs to the process, as the GIL does.
-While tenants are throttled (``loop/throttle``), a pause follows each slice.
+While tenants are throttled (``loop/throttle``), each slice puts its tenant in debt, and a tenant
+in debt waits. So the pauses fall on the tenants that use the CPU.
 """
 
 from __future__ import annotations
@@ -13,10 +14,10 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable
-from time import monotonic, sleep, thread_time
+from time import monotonic, thread_time
 from typing import Final
 
-from dqlite_py.loop.throttle import MAX_PAUSE_S, THROTTLE
+from dqlite_py.loop.throttle import THROTTLE
 
 SLICE_S: Final = 0.004
 """A job that has had one full slice is long, and competes for the few places of long jobs."""
@@ -25,17 +26,21 @@ LEASE_S: Final = 0.05
 MAX_SHORT_JOBS: Final = 4
 _MAX_LONG_JOBS: Final = 4  # on any machine: each of them needs the GIL for every row
 _MAX_POLL_S: Final = 0.5
+CREDIT_S: Final = 0.1
+"""A tenant may owe pauses of this length and still run."""
+_MAX_DEBT_S: Final = 3.0
 
 
 class Job:
     """One thread's current job, as the scheduler sees it."""
 
-    __slots__ = ("cpu_s", "is_cancelled", "is_long", "since_s", "tenant", "wakeup")
+    __slots__ = ("cpu_s", "is_cancelled", "is_long", "prepaid_s", "since_s", "tenant", "wakeup")
 
     def __init__(self, tenant: str) -> None:
         self.tenant = tenant
         self.is_cancelled: Callable[[], bool] = bool  # if so, it ends without waiting for a slice
         self.cpu_s: float | None = None  # of its thread at the start of a throttled slice
+        self.prepaid_s = 0.0  # the pause that its tenant was charged for that slice in advance
         self.is_long = False
         self.since_s: float | None = None  # the start of its slice; None while it has none
         self.wakeup: threading.Lock | None = None  # locked while its thread sleeps
@@ -51,7 +56,7 @@ class RoundRobin:
         self._places = places
         self.running: dict[Job, float] = {}  # with the start of each slice, the oldest first
         self.waiting = 0
-        self.resumes_s = 0.0  # the end of the pause before the next slice
+        self._debts: dict[str, float] = {}  # when each tenant's pauses end; dropped once past
         self._queues: dict[str, deque[Job]] = {}  # by tenant, in the order of their turns
 
     def add(self, job: Job, now_s: float) -> list[Job]:
@@ -81,18 +86,33 @@ class RoundRobin:
         while queues:
             if len(running) >= self._places:
                 oldest, since_s = next(iter(running.items()))
-                if now_s - since_s < LEASE_S + THROTTLE.pause_s(LEASE_S):
+                if now_s - since_s < LEASE_S:
                     break
                 del running[oldest]
-            tenant = next(iter(queues))
+            tenant = next(iter(queues)) if THROTTLE.share == 1.0 else self._next_solvent(now_s)
+            if tenant is None:
+                break
             queue = queues.pop(tenant)
             job = queue.popleft()
             if queue:
                 queues[tenant] = queue
             self.waiting -= 1
-            running[job] = job.since_s = max(now_s, self.resumes_s)
+            running[job] = job.since_s = now_s
+            if THROTTLE.share < 1.0:  # in advance, because a slice may not end for seconds
+                self.charge(job, SLICE_S, now_s)
             started.append(job)
         return started
+
+    def charge(self, job: Job, cpu_s: float, now_s: float) -> None:
+        """Set the pause that the job's tenant owes for the current slice."""
+        debts = self._debts = {name: end_s for name, end_s in self._debts.items() if end_s > now_s}
+        end_s = debts.setdefault(job.tenant, now_s) - job.prepaid_s
+        job.prepaid_s = THROTTLE.pause_s(cpu_s) * len(debts)  # all debtors have one share together
+        debts[job.tenant] = min(end_s + job.prepaid_s, now_s + _MAX_DEBT_S)
+
+    def _next_solvent(self, now_s: float) -> str | None:
+        limit_s, debts = now_s + CREDIT_S, self._debts
+        return next((name for name in self._queues if debts.get(name, now_s) <= limit_s), None)
 
 
 class Scheduler:
@@ -123,11 +143,10 @@ class Scheduler:
         if wakeup is not None:
             self._sleep_in_queue(job, places, wakeup)
         if THROTTLE.note_work() and job.since_s is not None:
-            sleep(max(0.0, job.since_s - monotonic()))
             job.cpu_s = thread_time()
 
     def _sleep_in_queue(self, job: Job, places: RoundRobin, wakeup: threading.Lock) -> None:
-        # The sleepers check for expired leases: together, about once per lease.
+        # The sleepers check for expired leases and paid debts: together, about once per lease.
         while not wakeup.acquire(timeout=min(LEASE_S * max(1, places.waiting), _MAX_POLL_S)):
             is_cancelled = job.is_cancelled()
             with self._lock:
@@ -138,11 +157,11 @@ class Scheduler:
                     return
 
     def _charge(self, job: Job, now_s: float) -> None:
-        """Add the pause for the slice that a job has just used."""
+        """Replace the advance by the pause for the CPU time that the job's slice has used."""
         if job.cpu_s is not None:
             places = self._long if job.is_long else self._short
-            pause_s, job.cpu_s = THROTTLE.pause_s(thread_time() - job.cpu_s), None
-            places.resumes_s = min(max(places.resumes_s, now_s) + pause_s, now_s + MAX_PAUSE_S)
+            places.charge(job, thread_time() - job.cpu_s, now_s)
+        job.cpu_s, job.prepaid_s = None, 0.0
 
     def release(self, job: Job) -> None:
         """Free the job's place."""

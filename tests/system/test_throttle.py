@@ -17,7 +17,7 @@ from dqlite_py.loop import throttle
 from dqlite_py.loop.share import LoopShare
 from dqlite_py.loop.throttle import THROTTLE
 from dqlite_py.system import time_slices
-from dqlite_py.system.time_slices import Job, Scheduler
+from dqlite_py.system.time_slices import Job, RoundRobin, Scheduler
 from tests.kit.loop import run_virtual
 
 MIN_SHARE = 0.05
@@ -74,15 +74,25 @@ def test_work_on_the_loop_pauses_in_proportion_to_its_cost(share: float, paused_
     run_virtual(main)
 
 
-def test_a_thread_pauses_after_each_slice(monkeypatch: pytest.MonkeyPatch) -> None:
-    slept, cpu_s = [], count(step=0.004)
-    monkeypatch.setattr(time_slices, "monotonic", lambda: sum(slept))
-    monkeypatch.setattr(time_slices, "sleep", slept.append)
-    monkeypatch.setattr(time_slices, "thread_time", cpu_s.__next__)
-    THROTTLE.share, scheduler, job = 0.1, Scheduler(1, 1), Job("a")
-    for _ in range(12):
-        scheduler.wait(job)
-    assert slept == pytest.approx([0.0, 0.0, *[0.036] * 10])
+def test_busy_tenants_share_the_throttled_time_and_a_light_one_does_not_wait() -> None:
+    THROTTLE.share, places, now_s = 0.1, RoundRobin(4), 0.0
+    used_s = dict.fromkeys(("a", "b"), 0.0)
+    running = [job for name in "a" * 20 + "b" for job in places.add(Job(name), now_s)]
+    for step in range(5000):
+        now_s += time_slices.SLICE_S
+        finished, running = running, places.assign(now_s)
+        for job in finished:
+            used_s[job.tenant] += time_slices.SLICE_S
+            job.prepaid_s = 0.0
+            running += places.add(job, now_s)
+        if step % 25 == 24:
+            light = Job("light")
+            started = places.add(light, now_s)
+            assert light in started
+            places.charge(light, 0.0002, now_s)
+            running += [job for job in started + places.remove(light, now_s) if job is not light]
+    assert used_s["a"] == pytest.approx(used_s["b"], rel=0.1)
+    assert sum(used_s.values()) / now_s == pytest.approx(0.1, rel=0.25)
 
 
 def test_a_cancelled_job_does_not_wait_for_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
