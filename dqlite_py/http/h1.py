@@ -170,7 +170,9 @@ class Http1Protocol(asyncio.Protocol):
         if self._task is not None:
             self._task.cancel()
         self.asker.on_tenant = None
-        self._observer.closed(self)
+        # A flood's reference cycles would stop the loop for long garbage collections.
+        observer, self._observer = self._observer, _Silence()
+        observer.closed(self)
 
     # --- the conversation ----------------------------------------------------------------------
     async def _converse(self) -> None:
@@ -456,6 +458,7 @@ class Wire:
         """Note that the connection is gone."""
         self._lost.set()
         self._unread.close()
+        self._cut = _Silence().cut  # the observer refers back to this object
         self._inbox.clear()  # otherwise it would wait for the garbage collector
         self.ended()
         self._writable.set()

@@ -243,6 +243,8 @@ class H2Protocol(asyncio.Protocol):
         self.connection.take()
         self._connections.note_untaken(self.asker, 0)
         self.asker.on_tenant = None
+        if not self.asked:  # the garbage of a flood would stop the loop for long collections
+            self.connection.release()
 
     # --- from the listener ---
 

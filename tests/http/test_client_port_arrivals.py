@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from typing import Any
 
 import pytest
@@ -305,3 +307,22 @@ def test_whose_a_request_is_is_known_however_it_comes(address: str, known: str) 
     site = serving(scene, *Echo().methods, web=page)
     assert [one.client for one in site.web_requests] == [known, known]
     assert site.calls.clients == {known}
+
+
+@pytest.mark.parametrize("opening", [b"", h2.PREFACE + h2.settings(), b"GET / HTTP/1.1\r\n"])
+def test_a_connection_without_a_request_leaves_no_garbage_cycle(opening: bytes) -> None:
+    async def scene(site: Site) -> None:
+        transport = site.arrive()
+        transport.receive(opening)
+        await settle()
+        served = weakref.ref(transport.protocol)
+        transport.abort()
+        await settle()
+        transport.protocol = None
+        assert served() is None
+
+    gc.disable()
+    try:
+        serving(scene)
+    finally:
+        gc.enable()

@@ -126,7 +126,7 @@ def test_every_waiting_connection_is_accepted(share: float) -> None:
 
     async def main() -> None:
         THROTTLE.share, failures = share, []
-        listener, clients = socket.create_server(("127.0.0.1", 0), backlog=128), 3 * acceptor.BATCH
+        listener, clients = socket.create_server(("127.0.0.1", 0), backlog=256), 3 * acceptor.BATCH
         accepting = acceptor.Acceptor(listener, Greeting, TaskOwner(failures.append))
         greetings = await asyncio.gather(*(greeted(listener.getsockname()) for _ in range(clients)))
         accepting.close()

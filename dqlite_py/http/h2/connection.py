@@ -235,6 +235,13 @@ class Connection:
             self._receiver.reset(stream, code)
         self._receiver.broken(code, reason)
 
+    def release(self) -> None:
+        """Break the reference cycles of a dead connection that has never had a stream."""
+        assert self.dead
+        assert not self.last_stream_id
+        self._framer.release()
+        del self._receiver
+
     # --- requests that come in one piece, see `grpc.whole` ---
 
     def whole_request(self, data: bytes) -> tuple[RequestHead, int, int] | None:

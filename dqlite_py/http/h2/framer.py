@@ -99,6 +99,10 @@ class Framer:
         self.got_on = False  # what was last fed ended a frame, and with it any header block
         self.mid_frame = False  # the peer owes the rest of a frame or of a header block
 
+    def release(self) -> None:
+        """Break the reference cycles; nothing may be fed afterwards."""
+        del self._readers, self._receiver
+
     def feed(self, data: bytes) -> None:
         """Handle every whole frame; raise ConnectionBroken at the first that breaks the rules."""
         if self._rest:
