@@ -134,12 +134,20 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
         THROTTLE.regulate(config.limits.sql_min_cpu_percent / 100, process.etcd_activity),
     )
     beside = [asyncio.ensure_future(one) for one in chores]
+    for task in beside:
+        task.add_done_callback(_log_failure)
     try:
         with watching(config.limits.sql_memory_bytes, owns_process=True):
             return await run_until(process.stop, config, process.host)
     finally:
         for task in beside:
             task.cancel()
+
+
+def _log_failure(task: asyncio.Future[None]) -> None:
+    """Log the error of a background task, without which the server goes on."""
+    if not task.cancelled() and (error := task.exception()) is not None:
+        log.error("a background task of the server has failed", exc_info=error)
 
 
 async def _exit_despite_statements(stop: asyncio.Event) -> None:

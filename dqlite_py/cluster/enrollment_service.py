@@ -27,7 +27,7 @@ REPORTED_EVENTS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
-    """What a running member knows of its cluster."""
+    """A running member's identity, member list and authentication state."""
 
     cluster_id: int
     member_id: int

@@ -45,7 +45,7 @@ TLS_HANDSHAKE = b"\x16"  # the type of the first TLS record
 
 
 class Role(Enum):
-    """What a machine does if no member gives it a CA."""
+    """The action that a machine takes if no member gives it a CA."""
 
     FOUNDER = "founder"  # creates the CA
     JOINER = "joiner"  # waits for a member

@@ -21,15 +21,23 @@ RETRY_S: Final = 0.1  # after an error, such as a lack of file descriptors
 
 
 class Acceptor:
-    """Gives each connection of ``listener`` a protocol from ``factory``, until it is closed."""
+    """Gives each connection of ``listener`` a protocol from ``factory``, until it is closed.
+
+    ``count`` gets the name "accept_failed" whenever accepting fails and is retried later.
+    """
 
     def __init__(
-        self, listener: socket.socket, factory: Callable[[], asyncio.Protocol], owner: TaskOwner
+        self,
+        listener: socket.socket,
+        factory: Callable[[], asyncio.Protocol],
+        owner: TaskOwner,
+        count: Callable[[str], None],
     ) -> None:
         self.sockets = (listener,)
         self._listener = listener
         self._factory = factory
         self._owner = owner
+        self._count = count
         self._loop = asyncio.get_running_loop()
         self._left = BATCH  # of the current batch, which may span several iterations
         self._batch_began_s = self._loop.time()
@@ -59,6 +67,7 @@ class Acceptor:
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError:  # the clients stay in the accept queue
+                self._count("accept_failed")
                 self._pause_for(RETRY_S)
                 return
             self._left -= 1

@@ -20,9 +20,8 @@ class Holder(Protocol):
 class Budget:
     """What may be held of incomplete requests, over all connections.
 
-    When nothing is left, who has held something for the longest time gives way: a client that
-    leaves its requests incomplete can not keep the others from making theirs. Requests on
-    the connections of tenants give way before all others.
+    When the budget is used up, the oldest incomplete request is refused, so a client that never
+    finishes its requests cannot block other clients. Tenants' requests are refused first.
     """
 
     __slots__ = ("_holders", "_left_bytes", "_of_tenants")

@@ -154,7 +154,7 @@ class ClientPort:
         if bind.sockets:
             for one in bind.sockets:
                 one.listen(BACKLOG)
-            servers = [Acceptor(one, arriving, self.owner) for one in bind.sockets]
+            servers = [Acceptor(one, arriving, self.owner, self.count) for one in bind.sockets]
         else:
             servers = [
                 await self.loop.create_server(arriving, bind.host, bind.port, backlog=BACKLOG)

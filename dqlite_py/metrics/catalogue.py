@@ -205,7 +205,9 @@ _OWN: dict[str, Series] = {
     ),
     "dqlite_client_connections": Series(GAUGE, "Connections of clients that are open."),
     "dqlite_client_connections_ended_total": Series(
-        COUNTER, "Connections of clients that the server ended, by reason.", ("reason",)
+        COUNTER,
+        "Client connections that the server ended or failed to accept, by reason.",
+        ("reason",),
     ),
     "dqlite_client_unsent_bytes": Series(
         GAUGE, "Bytes of answers that wait until their clients take them."

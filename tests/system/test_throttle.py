@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 import threading
 from collections.abc import Iterator
@@ -127,12 +128,44 @@ def test_every_waiting_connection_is_accepted(share: float) -> None:
     async def main() -> None:
         THROTTLE.share, failures = share, []
         listener, clients = socket.create_server(("127.0.0.1", 0), backlog=256), 3 * acceptor.BATCH
-        accepting = acceptor.Acceptor(listener, Greeting, TaskOwner(failures.append))
+        accepting = acceptor.Acceptor(
+            listener, Greeting, TaskOwner(failures.append), failures.append
+        )
         greetings = await asyncio.gather(*(greeted(listener.getsockname()) for _ in range(clients)))
         accepting.close()
         assert (greetings, failures) == ([b"hello"] * clients, [])
 
     asyncio.run(asyncio.wait_for(main(), 60))
+
+
+def test_a_failed_accept_is_counted_and_retried() -> None:
+    counted: list[str] = []
+
+    class OutOfDescriptors(socket.socket):
+        def accept(self):
+            if not counted:
+                raise OSError(errno.EMFILE, "Too many open files")
+            return super().accept()
+
+    async def main() -> None:
+        accepted = asyncio.Event()
+
+        class Closing(asyncio.Protocol):
+            def connection_made(self, transport) -> None:
+                transport.close()
+
+            def connection_lost(self, error) -> None:
+                accepted.set()
+
+        listener = OutOfDescriptors(fileno=socket.create_server(("127.0.0.1", 0)).detach())
+        accepting = acceptor.Acceptor(listener, Closing, TaskOwner(counted.append), counted.append)
+        with socket.socket() as client:
+            client.connect(listener.getsockname())
+            await accepted.wait()
+        accepting.close()
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+    assert counted == ["accept_failed"]
 
 
 def test_little_memory_allows_fewer_connections() -> None:
