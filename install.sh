@@ -481,6 +481,7 @@ install_extra() {
         fail "$3 need the package $1, which the single-file build for this machine does not" \
             "include; install from a checkout, or remove the setting"
     fi
+    say "Running pip install for $1, which $3 need"
     pip_install_extra "$4" "$2" ||
         fail "$3 need the package $1, and pip could not install it in $program; the service's" \
             "settings were not changed"
