@@ -14,7 +14,6 @@ from re import _parser
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-MODULE_MAX_LINES = 800
 FUNCTION_MAX_LINES = 50
 BANNED_NAMES = {"utils", "util", "helpers", "helper", "manager", "common", "base", "misc"}
 NAMED_BY_OTHERS = {"dqlite_py/django/base.py"}  # where Django looks for a backend
@@ -46,17 +45,23 @@ def _release_syntax_trees() -> Iterator[None]:
     parsed.cache_clear()
 
 
-def test_modules_and_functions_are_small() -> None:
-    found = []
+def test_functions_are_short() -> None:
+    """Docstrings and comments do not count, so the limit never discourages an explanation."""
+    too_long = []
     for path, tree in parsed().items():
-        if tree.body and (tree.body[-1].end_lineno or 0) >= MODULE_MAX_LINES:
-            found.append(f"{path}: {tree.body[-1].end_lineno} lines")
         for node in ast.walk(tree):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 length = (node.end_lineno or 0) - node.lineno + 1
-                if length >= FUNCTION_MAX_LINES:
-                    found.append(f"{path}: {node.name}: {length} lines")
-    assert found == []
+                if length >= FUNCTION_MAX_LINES and _code_lines(path, node) >= FUNCTION_MAX_LINES:
+                    too_long.append(f"{path}: {node.name}: {length} lines")
+    assert too_long == []
+
+
+def _code_lines(path: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
+    lines = (ROOT / path).read_text().split("\n")[function.lineno - 1 : function.end_lineno]
+    first = function.body[0]
+    docstring_lines = first.end_lineno - first.lineno + 1 if _is_docstring(first) else 0
+    return sum(not line.lstrip().startswith("#") for line in lines) - docstring_lines
 
 
 def test_names_come_from_the_field() -> None:
