@@ -14,7 +14,6 @@ from dqlite_py.api.gate import Gate
 from dqlite_py.api.pages import Pages
 from dqlite_py.api.serving import ClientServer
 from dqlite_py.api.status import Code
-from dqlite_py.api.version import CLUSTER_VERSION, SERVER_VERSION
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.kv.compaction import CompactionTimes
 from dqlite_py.kv.machine import EtcdMachine
@@ -28,6 +27,7 @@ from dqlite_py.replica.contract import Status
 from dqlite_py.replica.figures import Figures
 from dqlite_py.replica.replica import Replica
 from dqlite_py.system.tls.dates import REVOCATIONS, CertificateDates
+from dqlite_py.version import CLUSTER_VERSION, SERVER_VERSION
 from dqlite_py.watch.hub import WatchHub
 
 _RANGE = "/etcdserverpb.KV/Range"

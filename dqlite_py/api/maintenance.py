@@ -13,7 +13,6 @@ from dqlite_py.api import backup_health
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Access, Call, Route, Send, always, route
 from dqlite_py.api.status import STATUS
-from dqlite_py.api.version import PRODUCT_VERSION, SERVER_VERSION, STORAGE_VERSION
 from dqlite_py.auth.state import ANONYMOUS, Caller
 from dqlite_py.backup.health import BackupHealth
 from dqlite_py.errors import (
@@ -28,6 +27,7 @@ from dqlite_py.pb import admin_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.replica import Replica
 from dqlite_py.system.tls.dates import Dated
+from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION, STORAGE_VERSION
 
 SNAPSHOT_BLOB_BYTES = 32 * 1024  # etcd behaviour
 SNAPSHOT_STALLED_S = 60.0  # that a client may take for a piece: few snapshots exist at a time

@@ -13,12 +13,12 @@ from functools import partial
 
 from dqlite_py.api.maintenance import Committed
 from dqlite_py.api.status import status_of
-from dqlite_py.api.version import CLUSTER_VERSION, SERVER_VERSION, STORAGE_VERSION
 from dqlite_py.api.web import JSON, Answer, Page, Query, refusal
 from dqlite_py.config.parsing import seconds
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort
+from dqlite_py.version import CLUSTER_VERSION, SERVER_VERSION, STORAGE_VERSION
 
 CHECK_TIMEOUT_S = 5.0
 PEM = "application/x-pem-file"

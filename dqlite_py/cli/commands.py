@@ -40,7 +40,7 @@ class LazyGroup(GuidedGroup):
 
 def _show_version(ctx: click.Context, _option: click.Parameter, wanted: bool) -> None:
     if wanted and not ctx.resilient_parsing:
-        from dqlite_py.api.version import PRODUCT_VERSION  # it reads files
+        from dqlite_py.version import PRODUCT_VERSION  # it reads files
 
         click.echo(f"dqlite-py, version {PRODUCT_VERSION}")
         ctx.exit()

@@ -10,9 +10,9 @@ from typing import Final
 import click
 from click.shell_completion import get_completion_class
 
-from dqlite_py.api.version import PRODUCT_VERSION
 from dqlite_py.cli.main import COMPLETING
 from dqlite_py.cli.nearest import GuidedCommand
+from dqlite_py.version import PRODUCT_VERSION
 
 SHELLS: Final = ("bash", "zsh", "fish")
 # What roff or its fonts would make something else of.

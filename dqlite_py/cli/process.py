@@ -18,7 +18,6 @@ from contextlib import nullcontext
 from types import FunctionType
 from typing import Any
 
-from dqlite_py.api.version import PRODUCT_VERSION, SERVER_VERSION
 from dqlite_py.cli.logs import STDERR, are_logs_read, reopen_logs, set_up_logging
 from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, ServerConfig, load, parsing
 from dqlite_py.errors import DqliteError, Fatal, InvalidSetting, InvariantBroken, StartRefused
@@ -33,6 +32,7 @@ from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.event_loop import new_event_loop
 from dqlite_py.system.notify import ServiceManager
 from dqlite_py.system.ownership import as_owner_of
+from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 log = logging.getLogger(__name__)
 

@@ -126,8 +126,8 @@ def _require_writable(path: str, recipients: Recipients) -> None:
 
 
 def _save_offline(data_dir: str, path: str, recipients: Recipients) -> Manifest:
-    from dqlite_py.api.version import PRODUCT_VERSION
     from dqlite_py.backup import offline  # only here: it loads most of a server
+    from dqlite_py.version import PRODUCT_VERSION
 
     source = click.get_current_context().get_parameter_source
     for option in ("endpoints", "user", "cacert", "cert", "key"):

@@ -10,7 +10,6 @@ from typing import Any
 
 from dqlite_py.api.figures import ServerCounts
 from dqlite_py.api.status import status_of
-from dqlite_py.api.version import PRODUCT_VERSION
 from dqlite_py.cluster import ids
 from dqlite_py.cluster.enrollment_service import MemberView
 from dqlite_py.config import DEFAULT_PEER_URLS, ServerConfig
@@ -29,6 +28,7 @@ from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.disk import TimedDisk
 from dqlite_py.system.network import TcpNetwork
 from dqlite_py.system.threads import ThreadWorkers
+from dqlite_py.version import PRODUCT_VERSION
 
 log = logging.getLogger(__name__)
 

@@ -29,7 +29,6 @@ from dqlite_py.api.gate import Gate
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Route, table
 from dqlite_py.api.serving import REQUEST_OVERHEAD_BYTES
-from dqlite_py.api.version import CLUSTER_VERSION, PRODUCT_VERSION
 from dqlite_py.api.watch import WatchJudge
 from dqlite_py.auth.passwords import Passwords
 from dqlite_py.auth.service import AuthService
@@ -57,6 +56,7 @@ from dqlite_py.sql.limits import SqlLimits
 from dqlite_py.sql.service import SqlService
 from dqlite_py.status.site import overview_route
 from dqlite_py.system.tls.dates import CertificateDates
+from dqlite_py.version import CLUSTER_VERSION, PRODUCT_VERSION
 from dqlite_py.watch.history import History
 from dqlite_py.watch.hub import WatchHub, WatchLimits
 

@@ -15,7 +15,6 @@ from dataclasses import replace
 from random import SystemRandom
 from typing import Final
 
-from dqlite_py.api.version import PRODUCT_VERSION, SERVER_VERSION
 from dqlite_py.cluster.enrollment_service import MemberView
 from dqlite_py.cluster.tokens import FORMER_TOKEN_FILE_NAME, Token
 from dqlite_py.config import DEFAULT_PEER_URLS, Endpoint, ServerConfig
@@ -36,6 +35,7 @@ from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.listening import BACKLOG, listen_at
 from dqlite_py.system.network import TcpNetwork
 from dqlite_py.system.threads import ThreadWorkers
+from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 log = logging.getLogger(__name__)
 

@@ -14,13 +14,13 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from dqlite_py.api.version import PRODUCT_VERSION
 from dqlite_py.auth import tables
 from dqlite_py.backup import archive, encryption
 from dqlite_py.backup.scratch import folder
 from dqlite_py.errors import StartRefused
 from dqlite_py.kv import compaction, leases, store
 from dqlite_py.replica.catalog import PRIMARY
+from dqlite_py.version import PRODUCT_VERSION
 
 REVISION_LIMIT: Final = store.EVERYTHING >> store.MAIN_SHIFT  # queries see no row beyond it
 _ROWS: Final = 1000  # of a transaction, and made durable together: some megabytes

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.api.version import RELEASE, installed, of_source
+from dqlite_py.version import RELEASE, installed, of_source
 
 
 def git(folder: Path, *arguments: str) -> str:

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.api.version import PRODUCT_VERSION, SERVER_VERSION
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2
+from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 from tests.kit.ports import free_ports
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import TOKEN, Address, has_etcd, under_test

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.api.version import SERVER_VERSION
 from dqlite_py.pb import rpc_pb2 as rpc
+from dqlite_py.version import SERVER_VERSION
 from tests.kit.etcd_client import EtcdClient, Refused
 from tests.kit.processes import REPOSITORY, Cluster, NeverHappened
 from tests.kit.products import NEWER, Dqlite, Etcd, Options, Product, why_not

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.api.version import PRODUCT_VERSION
+from dqlite_py.version import PRODUCT_VERSION
 from tests.install.roots import INSTALL_TIMEOUT_S, build_environment, build_tools, wheel_of_checkout
 from tests.kit.ports import free_ports
 from tests.kit.processes import REPOSITORY, Cluster

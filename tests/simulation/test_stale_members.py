@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.api.version import CLUSTER_VERSION
 from dqlite_py.auth import refusals
 from dqlite_py.cluster.join import NONCE_BYTES, VERSION, JoinRequest, Nonces, prover
 from dqlite_py.http.grpc.service import Refused
@@ -25,6 +24,7 @@ from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import join_pb2, lock_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.version import CLUSTER_VERSION
 from tests.kit.served_cluster import ServedCluster, ServedReplica, cluster_token
 from tests.kit.sim_cluster import CLUSTER_ID, SMALL_LIMITS
 from tests.kit.sim_scenes import leader_of, others_than, outcome_of, play, settle_follower

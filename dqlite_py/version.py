@@ -15,7 +15,7 @@ from typing import Final
 
 RELEASE: Final = "0.1.0"
 COMMIT_LENGTH: Final = 7
-SOURCE: Final = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
+SOURCE: Final = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
 PROJECT: Final = 'name = "dqlite_py"'
 
 
