@@ -23,8 +23,17 @@ from dqlite_py.backup.encryption import NO_RECIPIENTS, Recipients
 from dqlite_py.cluster import ids
 from dqlite_py.cluster import reset as resets
 from dqlite_py.errors import CopyRefused, CorruptFile, DataDirInUse
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import IDENTITY_FILE, DataDir
+from dqlite_py.journal.datadir import (
+    DATABASES_DIRECTORY,
+    IDENTITY_FILE,
+    LOCK_FILE,
+    MANIFEST_FILE,
+    RAFT_DIRECTORY,
+    RESET_FILE,
+    RESTORE_DIRECTORY,
+    ROLLBACK_FILE,
+    DataDir,
+)
 from dqlite_py.journal.log_writer import AppendBatch, StorageLimits
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.journal.recovery import SPARE_SUFFIX
@@ -41,8 +50,13 @@ from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.threads import ThreadWorkers
 
 _COPIED: Final = (
-    *(IDENTITY_FILE, manifests.FILE_NAME, resets.RESET_FILE, rollback.RECORD_FILE),
-    *("raft", "db", restore.STAGE),
+    IDENTITY_FILE,
+    MANIFEST_FILE,
+    RESET_FILE,
+    ROLLBACK_FILE,
+    RAFT_DIRECTORY,
+    DATABASES_DIRECTORY,
+    RESTORE_DIRECTORY,
 )
 _FAILURES: Final = {
     CopyRefused: "the disk has too little free space for temporary files",
@@ -95,7 +109,7 @@ def _copy_tree(source: str, target: str) -> None:
     """Copy contents only, since the originals may be read-only; stop at the first error."""
     os.mkdir(target)
     for entry in Path(source).iterdir():
-        if entry.parent.name == "raft" and entry.name.endswith(SPARE_SUFFIX):
+        if entry.parent.name == RAFT_DIRECTORY and entry.name.endswith(SPARE_SUFFIX):
             continue  # spare segments and the reserve hold no data
         (_copy_tree if entry.is_dir() else shutil.copyfile)(str(entry), f"{target}/{entry.name}")
 
@@ -103,7 +117,7 @@ def _copy_tree(source: str, target: str) -> None:
 @contextmanager
 def _locked(data_dir: str) -> Iterator[None]:
     """Keep servers out of the directory, which may be read-only. Raises DataDirInUse."""
-    path = f"{data_dir}/LOCK"
+    path = f"{data_dir}/{LOCK_FILE}"
     if not os.path.exists(path):  # no server has ever run on it, as on data kept by a rollback
         yield
         return

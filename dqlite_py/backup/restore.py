@@ -25,7 +25,7 @@ from dqlite_py.cluster.beginning import Beginning
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.datadir import RESTORE_DIRECTORY, DataDir
 from dqlite_py.journal.sums_file import SumsFile
 from dqlite_py.kv import compaction, store
 from dqlite_py.records import dataclass
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 RESTORED: Final = b"restored"  # nobody follows its changes from before: they are not missed
-STAGE: Final = "restoring"  # the folder in which databases wait
 _CHUNK_BYTES: Final = 1 << 20
 UNFINISHED_SUFFIX: Final = ".restoring"  # of a data directory that is being made
 # The new log goes on far behind the old one: whoever still has a version of an SQL database from
@@ -151,7 +150,7 @@ def unpack(
     after_index: int = 0,
 ) -> Staged:
     """Stage an open snapshot; the new log begins far behind both it and ``after_index``."""
-    folder, origin = f"{datadir.path}/{STAGE}", archive.manifest.origin
+    folder, origin = f"{datadir.path}/{RESTORE_DIRECTORY}", archive.manifest.origin
     databases = archive.manifest.databases
     _require_room(archive, datadir.path, disk)
     index = max(origin.index, after_index) + len(databases) + LEAP
@@ -252,7 +251,7 @@ def settle(datadir: DataDir, disk: Disk) -> None:
     Ordering: after the member's identity is stored, and at each start before its files are opened.
     Raises DiskFailed.
     """
-    folder = f"{datadir.path}/{STAGE}"
+    folder = f"{datadir.path}/{RESTORE_DIRECTORY}"
     try:
         if not disk.exists(folder):
             return

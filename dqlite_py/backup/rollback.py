@@ -26,23 +26,31 @@ from dqlite_py.backup.archive import Archive, SnapshotRefused, reading
 from dqlite_py.backup.restore import Revisions, Staged
 from dqlite_py.cluster import beginning as beginnings
 from dqlite_py.cluster import reset as resets
-from dqlite_py.cluster.beginning import ORIGIN_FILE, Beginning
-from dqlite_py.cluster.tokens import TOKEN_FILE_NAME
+from dqlite_py.cluster.beginning import Beginning
 from dqlite_py.errors import CorruptFile, DiskFailed
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import IDENTITY_FILE, DataDir
+from dqlite_py.journal.datadir import (
+    DATABASES_DIRECTORY,
+    IDENTITY_FILE,
+    MANIFEST_FILE,
+    ORIGIN_FILE,
+    RAFT_DIRECTORY,
+    RESET_FILE,
+    RESET_FLAG_FILE,
+    ROLLBACK_DIRECTORY,
+    ROLLBACK_FILE,
+    TOKEN_FILE,
+    DataDir,
+)
 from dqlite_py.journal.recovery import SPARE_SUFFIX
 from dqlite_py.kv import store
 from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import PRIMARY
 from dqlite_py.seams import Disk, replace_file
 
-RECORD_FILE: Final = "rollback.json"
-WORK_DIRECTORY: Final = "rollback.in-progress"
-_DIRECTORIES: Final = ("raft", "db")
-_REPLACED_FILES: Final = (manifests.FILE_NAME, ORIGIN_FILE, resets.RESET_FILE, resets.FLAG_FILE)
+_DIRECTORIES: Final = (RAFT_DIRECTORY, DATABASES_DIRECTORY)
+_REPLACED_FILES: Final = (MANIFEST_FILE, ORIGIN_FILE, RESET_FILE, RESET_FLAG_FILE)
 # With these, the old log and databases form a complete data directory.
-_COPIED_FILES: Final = (IDENTITY_FILE, TOKEN_FILE_NAME, *_REPLACED_FILES)
+_COPIED_FILES: Final = (IDENTITY_FILE, TOKEN_FILE, *_REPLACED_FILES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +66,7 @@ class Record:
 
 def work_path(datadir: DataDir) -> str:
     """Return the directory that holds all temporary files of a rollback."""
-    return f"{datadir.path}/{WORK_DIRECTORY}"
+    return f"{datadir.path}/{ROLLBACK_DIRECTORY}"
 
 
 @contextmanager
@@ -130,7 +138,7 @@ def finish(datadir: DataDir, disk: Disk) -> Record | None:
 
 def load(datadir: DataDir) -> Record | None:
     """Return the rollback that was committed since the last start, if any. Raises CorruptFile."""
-    fields = datadir.load_document(RECORD_FILE)
+    fields = datadir.load_document(ROLLBACK_FILE)
     if fields is None:
         return None
     try:
@@ -139,13 +147,13 @@ def load(datadir: DataDir) -> Record | None:
             cluster_id, fields["aside"], fields["request"], fields["report"], fields["done"]
         )
     except (ValueError, KeyError, TypeError) as error:
-        path = f"{datadir.path}/{RECORD_FILE}"
+        path = f"{datadir.path}/{ROLLBACK_FILE}"
         raise CorruptFile(path=path, detail="its content is wrong") from error
 
 
 def forget(datadir: DataDir) -> None:
     """Delete the record of a finished rollback, because the member is about to take writes."""
-    datadir.remove_document(RECORD_FILE)
+    datadir.remove_document(ROLLBACK_FILE)
 
 
 def _store(datadir: DataDir, record: Record) -> None:
@@ -156,7 +164,7 @@ def _store(datadir: DataDir, record: Record) -> None:
         "report": list(record.report),
         "done": record.is_done,
     }
-    datadir.store_document(RECORD_FILE, fields)
+    datadir.store_document(ROLLBACK_FILE, fields)
 
 
 def _exchange(disk: Disk, data_dir: str, work: str, aside: str) -> None:

@@ -24,7 +24,7 @@ from dqlite_py.cluster.rotation import load_own
 from dqlite_py.cluster.tokens import Token
 from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused
-from dqlite_py.server.kind import KIND_FILE
+from dqlite_py.journal.datadir import WITNESS_FILE
 from dqlite_py.status.wording import printable
 from dqlite_py.system.tls.self_signed import key_pem, replace_files
 
@@ -84,7 +84,7 @@ def rotate_ca(step: str, cert_dir: str, data_dir: str, endpoints: str) -> None:
     if not directory.is_managed:
         raise StartRefused(reason=UNMANAGED.format(folder=printable(cert_dir)))
     token = _token(data_dir)
-    is_witness = os.path.exists(os.path.join(data_dir, KIND_FILE))
+    is_witness = os.path.exists(os.path.join(data_dir, WITNESS_FILE))
     rotation = Rotation(directory, token, urls, witness=is_witness)
     with _explained(cert_dir), directory.locked():
         run = {TRUST: rotation.trust, REISSUE: rotation.reissue, FINISH: rotation.finish}[step]

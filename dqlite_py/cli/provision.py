@@ -21,10 +21,10 @@ from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.enrollment import EnrollmentFailed, Failure
 from dqlite_py.cluster.provisioning import Machine, Provisioner, Role, share_ca_keys
 from dqlite_py.cluster.rotation import load_own
-from dqlite_py.cluster.tokens import TOKEN_FILE_NAME, Token
+from dqlite_py.cluster.tokens import Token
 from dqlite_py.config.loading import read_token
 from dqlite_py.errors import DqliteError, InvalidSetting, StartRefused
-from dqlite_py.journal.datadir import IDENTITY_FILE
+from dqlite_py.journal.datadir import IDENTITY_FILE, TOKEN_FILE
 from dqlite_py.system.tls.self_signed import replace_files
 
 RETRY_S: Final = 1.0
@@ -81,7 +81,7 @@ def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
     owner_uid = pwd.getpwnam(options.owner).pw_uid if options.owner else os.geteuid()
     directory = CertificateDirectory(options.folder, owner_uid)
     token = load_own(options.data_dir) if machine.has_data else None
-    token = token or Token.parse(read_token(directory.path(TOKEN_FILE_NAME)))
+    token = token or Token.parse(read_token(directory.path(TOKEN_FILE)))
     provisioner = Provisioner(directory, token, machine)
     with directory.locked():
         try:

@@ -23,11 +23,10 @@ import click
 from dqlite_py.cli.process import settings_in
 from dqlite_py.cli.service_unit import SERVICE, Unit, is_running, read_unit, systemctl
 from dqlite_py.cluster.joiner import cluster_id_at
-from dqlite_py.cluster.reset import FLAG_FILE
 from dqlite_py.cluster.tokens import Token
 from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, Endpoint, ServerConfig, load
 from dqlite_py.errors import CorruptFile, DiskFailed, StartRefused
-from dqlite_py.journal.datadir import IDENTITY_FILE, DataDir
+from dqlite_py.journal.datadir import IDENTITY_FILE, LOCK_FILE, RESET_FLAG_FILE, TOKEN_FILE, DataDir
 from dqlite_py.server.tls import joining_files
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.ownership import as_owner_of
@@ -56,7 +55,7 @@ def reset(flags: Sequence[str], source: str = "", *, reads_any_file: bool = Fals
             words.append(f"--cluster-reset-restore-path={source}")
         environment = _with_own_credentials(unit.environment)
         _run([*words, "--check-config"], environment, lock)
-        is_done = not source and Path(config.member.data_dir, FLAG_FILE).exists()
+        is_done = not source and Path(config.member.data_dir, RESET_FLAG_FILE).exists()
         if is_done and not is_running():
             click.echo("An earlier attempt has already reset the cluster.")
         else:
@@ -258,7 +257,7 @@ def _set_aside(directory: Path) -> Path | None:
     so a server refuses to start on what a crash leaves in between. Raises DiskFailed.
     """
     partial, disk, aside = directory / _PARTIAL, OsDisk(), None
-    if not (directory / "LOCK").exists() and not (directory / IDENTITY_FILE).exists():
+    if not (directory / LOCK_FILE).exists() and not (directory / IDENTITY_FILE).exists():
         return None
     try:
         with as_owner_of(str(directory)), ExitStack() as locked:
@@ -266,7 +265,7 @@ def _set_aside(directory: Path) -> Path | None:
             if (partial / IDENTITY_FILE).exists():
                 aside = _name_by_time(partial)
             names = [name for name in os.listdir(directory) if not _stays(name)]
-            for name in sorted(names, key=lambda name: (name != "token", name == IDENTITY_FILE)):
+            for name in sorted(names, key=lambda name: (name != TOKEN_FILE, name == IDENTITY_FILE)):
                 partial.mkdir(0o700, exist_ok=True)
                 (directory / name).rename(partial / name)
                 disk.sync_dir(str(partial))
@@ -283,4 +282,4 @@ def _name_by_time(partial: Path) -> Path:
 
 
 def _stays(name: str) -> bool:
-    return name in ("LOCK", "lost+found") or name.startswith("before-")
+    return name in (LOCK_FILE, "lost+found") or name.startswith("before-")

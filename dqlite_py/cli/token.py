@@ -14,11 +14,11 @@ import click
 from dqlite_py.cli.nearest import GuidedCommand, GuidedGroup
 from dqlite_py.cluster import rotation
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, common_names, is_managed_name
-from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, TOKEN_FILE_NAME, Token
+from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, Token
 from dqlite_py.config.loading import read_token
 from dqlite_py.errors import InvalidSetting, StartRefused
 from dqlite_py.journal import token_file
-from dqlite_py.journal.datadir import AUTHORITY_FILE, PKI_FOLDER
+from dqlite_py.journal.datadir import AUTHORITY_FILE, PKI_DIRECTORY, TOKEN_FILE
 from dqlite_py.status.wording import printable
 from dqlite_py.system.ownership import as_owner_of
 
@@ -54,11 +54,11 @@ def command(ctx: click.Context, data_dir: str, generate: bool) -> None:
         return
     path = Path(os.path.abspath(data_dir))
     try:
-        data = (path / TOKEN_FILE_NAME).read_bytes()
-        authority = _authority(path / PKI_FOLDER / AUTHORITY_FILE)
+        data = (path / TOKEN_FILE).read_bytes()
+        authority = _authority(path / PKI_DIRECTORY / AUTHORITY_FILE)
     except OSError as error:
         raise StartRefused(reason=_obstacle(path, error)) from None
-    token = Token.parse(token_file.decode(str(path / TOKEN_FILE_NAME), data))
+    token = Token.parse(token_file.decode(str(path / TOKEN_FILE), data))
     click.echo(token.pinned_to(authority))
 
 
@@ -94,7 +94,7 @@ def rotate(data_dir: str, new_token: str | None, new_token_file: str | None) -> 
 
 def _warn_of_ca(path: Path, token: Token | None) -> None:
     """Say that a new token does not revoke what the former one gave access to."""
-    names = common_names(str(path / PKI_FOLDER / AUTHORITY_FILE))
+    names = common_names(str(path / PKI_DIRECTORY / AUTHORITY_FILE))
     if not any(map(is_managed_name, names)):
         return
     if DERIVED_CA_NAME in names:
@@ -132,7 +132,7 @@ def _as_owner(path: Path) -> Iterator[None]:
     """Write as the directory's owner, or refuse, so that the server can read the files."""
     try:
         with as_owner_of(str(path)):
-            if (path / TOKEN_FILE_NAME).stat().st_uid != os.geteuid():
+            if (path / TOKEN_FILE).stat().st_uid != os.geteuid():
                 raise PermissionError
             yield
     except OSError as error:
@@ -180,7 +180,7 @@ def _owner(path: Path) -> str:
 def _data_dirs(folder: Path) -> list[str]:
     """Return flags that name the data directories in a folder, the first few by name."""
     try:
-        found = sorted(one.parent for one in folder.glob(f"*/{TOKEN_FILE_NAME}"))
+        found = sorted(one.parent for one in folder.glob(f"*/{TOKEN_FILE}"))
     except OSError:
         return []
     return [f"--data-dir {printable(str(one))}" for one in found[:SHOWN_MAX]]

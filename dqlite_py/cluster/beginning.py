@@ -19,7 +19,7 @@ from dqlite_py.cluster.join import plain_record
 from dqlite_py.cluster.tokens import Token
 from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir, Identity
+from dqlite_py.journal.datadir import MARK_FILE, MISSED_FILE, ORIGIN_FILE, DataDir, Identity
 from dqlite_py.journal.log_writer import StorageLimits
 from dqlite_py.journal.manifest import Manifest
 from dqlite_py.journal.raft_storage import RaftStorage
@@ -31,9 +31,6 @@ from dqlite_py.replica.catalog import unpack_member
 from dqlite_py.replica.contract import Member
 from dqlite_py.seams import Disk
 
-MARK_FILE = "mark.json"
-ORIGIN_FILE = "origin.json"
-MISSED_FILE = "missed.json"
 MARK_BYTES = 16
 
 

@@ -17,8 +17,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from dqlite_py.cluster import signing
 from dqlite_py.cluster.ca_names import CA_FILE, CA_KEY_FILES, CLIENT, PEER, SERVER, is_managed
 from dqlite_py.cluster.signing import Ca, PrivateKey, Profile, is_signed_by, to_pem
-from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, TOKEN_FILE_NAME, Token
+from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, Token
 from dqlite_py.errors import InvalidSetting, StartRefused
+from dqlite_py.journal.datadir import TOKEN_FILE
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.tls.self_signed import key_pem, replace_files, subject_names
 
@@ -42,7 +43,7 @@ def write_certificates(folder: str, secret: str, hosts: Sequence[str]) -> list[s
     if not directory.has(CA_FILE):
         token = Token.parse(secret)
         require_long(token)
-        ca = signing.derived_ca(token) if directory.has(TOKEN_FILE_NAME) else signing.random_ca()
+        ca = signing.derived_ca(token) if directory.has(TOKEN_FILE) else signing.random_ca()
         directory.store_cas([ca.certificate], [ca.key])
     ca = directory.ca(directory.issuer())
     return directory.renew(machine_profiles(hosts, witness=False), ca.certificate, ca.sign)

@@ -19,7 +19,6 @@ from typing import Any
 
 from dqlite_py.cluster import ids
 from dqlite_py.cluster.beginning import (
-    MISSED_FILE,
     Beginning,
     Missed,
     Origin,
@@ -45,7 +44,7 @@ from dqlite_py.config import (
 )
 from dqlite_py.config.endpoint import TCP_SCHEMES
 from dqlite_py.errors import DqliteError, InvalidSetting, StartRefused
-from dqlite_py.journal.datadir import DataDir, Identity
+from dqlite_py.journal.datadir import MISSED_FILE, DataDir, Identity
 from dqlite_py.peers.contract import PeerIdentity
 from dqlite_py.peers.frames import decode_body, read_body
 from dqlite_py.peers.handshake import MAGIC, Handshaker

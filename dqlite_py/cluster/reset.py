@@ -20,7 +20,7 @@ from dqlite_py.cluster import ids
 from dqlite_py.cluster.beginning import load_origin, store_origin
 from dqlite_py.errors import CorruptFile, StartRefused
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir, Identity
+from dqlite_py.journal.datadir import MANIFEST_FILE, RESET_FILE, RESET_FLAG_FILE, DataDir, Identity
 from dqlite_py.journal.log_writer import AppendBatch
 from dqlite_py.journal.manifest import Manifest
 from dqlite_py.journal.raft_storage import RaftStorage
@@ -46,8 +46,6 @@ from dqlite_py.replica.membership import (
 )
 from dqlite_py.seams import Disk
 
-RESET_FILE: Final = "reset.json"
-FLAG_FILE: Final = "reset-flag"
 READ_BYTES: Final = 8 << 20
 
 
@@ -131,18 +129,18 @@ def reset(datadir: DataDir, disk: Disk, random_bytes: Callable[[int], bytes]) ->
 def record_lineage(datadir: DataDir, former: Iterable[int]) -> None:
     """Mark a new member's cluster as the successor of ``former``, as a finished reset does."""
     assert datadir.identity is not None
-    datadir.store_document(FLAG_FILE, {})
+    datadir.store_document(RESET_FLAG_FILE, {})
     _decide(datadir, datadir.identity.cluster_id, sorted(former), done=True)
 
 
 def is_flagged(datadir: DataDir) -> bool:
     """Tell whether the member was reset and has not been started as usual since."""
-    return datadir.has_document(FLAG_FILE)
+    return datadir.has_document(RESET_FLAG_FILE)
 
 
 def remove_flag(datadir: DataDir) -> None:
     """Let the member be reset again: it is started as usual. Raises DiskFailed."""
-    datadir.remove_document(FLAG_FILE)
+    datadir.remove_document(RESET_FLAG_FILE)
 
 
 def former_clusters(datadir: DataDir) -> frozenset[int]:
@@ -168,7 +166,7 @@ def finish(datadir: DataDir, disk: Disk) -> bool:
         store_origin(datadir, replace(origin, cluster_id=cluster_id, members=kept, marks={}))
     _branch(datadir, disk, cluster_id)
     _remove_others(datadir, disk)
-    datadir.store_document(FLAG_FILE, {})
+    datadir.store_document(RESET_FLAG_FILE, {})
     _decide(datadir, cluster_id, former, done=True)
     return True
 
@@ -200,7 +198,7 @@ def load_manifest(datadir: DataDir, disk: Disk) -> Manifest:
     """Return the member's manifest; raise CorruptFile if it is missing or damaged."""
     manifest = manifests.load(disk, datadir.path)
     if manifest is None:
-        path = f"{datadir.path}/{manifests.FILE_NAME}"
+        path = f"{datadir.path}/{MANIFEST_FILE}"
         raise CorruptFile(path=path, detail="the file is missing")
     return manifest
 
@@ -212,7 +210,7 @@ def _open(datadir: DataDir, disk: Disk) -> tuple[RaftStorage, Catalog]:
     tried before.
     """
     manifest = load_manifest(datadir, disk)
-    catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{manifests.FILE_NAME}")
+    catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
     storage = RaftStorage.open(disk, datadir.raft_path, manifest, create=False)
     try:
         commit = storage.initial_state()[0].commit

@@ -9,16 +9,17 @@ from __future__ import annotations
 
 import os
 
-from dqlite_py.cluster.tokens import FORMER_TOKEN_FILE_NAME, TOKEN_FILE_NAME, Token
+from dqlite_py.cluster.tokens import Token
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal import token_file
+from dqlite_py.journal.datadir import FORMER_TOKEN_FILE, TOKEN_FILE
 from dqlite_py.seams import replace_file
 from dqlite_py.system.disk import OsDisk
 
 
 def load_own(folder: str) -> Token | None:
     """Return the newest secret of a data directory, if it has one. Raises as `load_former`."""
-    return _load(f"{folder}/{TOKEN_FILE_NAME}")
+    return _load(f"{folder}/{TOKEN_FILE}")
 
 
 def load_former(folder: str) -> Token | None:
@@ -26,7 +27,7 @@ def load_former(folder: str) -> Token | None:
 
     Raises CorruptFile and its kin, and OSError.
     """
-    return _load(f"{folder}/{FORMER_TOKEN_FILE_NAME}")
+    return _load(f"{folder}/{FORMER_TOKEN_FILE}")
 
 
 def rotate(folder: str, new: Token) -> None:
@@ -37,7 +38,7 @@ def rotate(folder: str, new: Token) -> None:
     """
     own, former = load_own(folder), load_former(folder)
     if own is None:
-        raise FileNotFoundError(f"{folder}/{TOKEN_FILE_NAME}")
+        raise FileNotFoundError(f"{folder}/{TOKEN_FILE}")
     if own.matches(new):
         return
     if former is not None and not former.matches(own):
@@ -47,13 +48,13 @@ def rotate(folder: str, new: Token) -> None:
         )
     disk = OsDisk()
     # The former one first: whoever starts in between has the same secret twice.
-    replace_file(disk, f"{folder}/{FORMER_TOKEN_FILE_NAME}", token_file.encode(own.text))
-    replace_file(disk, f"{folder}/{TOKEN_FILE_NAME}", token_file.encode(new.text))
+    replace_file(disk, f"{folder}/{FORMER_TOKEN_FILE}", token_file.encode(own.text))
+    replace_file(disk, f"{folder}/{TOKEN_FILE}", token_file.encode(new.text))
 
 
 def forget(folder: str) -> bool:
     """Let the member take its own secret alone from its next start on; tell if it took two."""
-    path = f"{folder}/{FORMER_TOKEN_FILE_NAME}"
+    path = f"{folder}/{FORMER_TOKEN_FILE}"
     if not os.path.exists(path):
         return False
     disk = OsDisk()

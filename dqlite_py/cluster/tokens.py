@@ -19,8 +19,6 @@ from hashlib import pbkdf2_hmac, sha256
 from dqlite_py.errors import InvalidSetting
 from dqlite_py.records import dataclass
 
-TOKEN_FILE_NAME = "token"  # noqa: S105 - a file name, in the data directory
-FORMER_TOKEN_FILE_NAME = "token.former"  # noqa: S105 - beside it, until all members have the new one
 GENERATED_BYTES = 32
 TEXT_MIN_LENGTH = 6
 TEXT_MAX_LENGTH = 512

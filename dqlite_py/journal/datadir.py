@@ -20,10 +20,35 @@ from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk, replace_file
 
 FORMAT: Final = 1
-PKI_FOLDER: Final = "pki"
-AUTHORITY_FILE: Final = "authority.pem"
-LOG_SUFFIXES: Final = (".seg", ".tmp")  # of all that the Raft log's folder holds
+
+# The layout of the data directory. These names are part of the on-disk format. The config package
+# is below this one and reads peer-urls.json, so it declares that name itself (PEER_URLS_FILE).
+LOCK_FILE: Final = "LOCK"
 IDENTITY_FILE: Final = "identity.json"
+MANIFEST_FILE: Final = "manifest"
+TOKEN_FILE: Final = "token"  # noqa: S105 - a file name
+FORMER_TOKEN_FILE: Final = "token.former"  # noqa: S105 - exists during a token rotation
+WITNESS_FILE: Final = "witness.json"  # exists if this member is a witness
+MARK_FILE: Final = "mark.json"  # identifies this directory during cluster bootstrap
+ORIGIN_FILE: Final = "origin.json"  # the members that bootstrapped the cluster
+MISSED_FILE: Final = "missed.json"  # the cluster was bootstrapped without this server
+RESET_FILE: Final = "reset.json"  # progress of a cluster reset, and former cluster IDs
+RESET_FLAG_FILE: Final = "reset-flag"  # prevents a second reset by accident
+ROLLBACK_FILE: Final = "rollback.json"  # a committed rollback to a backup
+RAFT_DIRECTORY: Final = "raft"
+DATABASES_DIRECTORY: Final = "db"
+PKI_DIRECTORY: Final = "pki"
+AUTHORITY_FILE: Final = "authority.pem"  # in PKI_DIRECTORY
+RESTORE_DIRECTORY: Final = "restoring"  # databases from a backup that are not loaded yet
+ROLLBACK_DIRECTORY: Final = "rollback.in-progress"
+DAMAGED_DIRECTORY: Final = "damaged"  # corrupt files, retained for inspection
+# Scratch directories, removed at every start.
+EXPORT_DIRECTORY: Final = "export"
+STAGING_DIRECTORY: Final = "staging"
+REPAIR_DIRECTORY: Final = "healing"
+TEMPORARY_DIRECTORY: Final = "temp"
+
+LOG_SUFFIXES: Final = (".seg", ".tmp")  # every file in RAFT_DIRECTORY has one of these
 
 _HEADER: Final = struct.Struct("<4sIII")
 _CHECKED: Final = struct.Struct("<4sII")
@@ -59,7 +84,7 @@ class DataDir:
         """
         try:
             disk.mkdir(path)
-            release = disk.lock(f"{path}/LOCK")
+            release = disk.lock(f"{path}/{LOCK_FILE}")
         except BlockingIOError as error:
             raise DataDirInUse(
                 reason=f"the data directory {path} is in use by another running server: "
@@ -89,12 +114,12 @@ class DataDir:
     @property
     def raft_path(self) -> str:
         """Where the Raft log lies."""
-        return f"{self.path}/raft"
+        return f"{self.path}/{RAFT_DIRECTORY}"
 
     @property
     def databases_path(self) -> str:
         """Where the generations of database files lie."""
-        return f"{self.path}/db"
+        return f"{self.path}/{DATABASES_DIRECTORY}"
 
     def generation_path(self, generation: int) -> str:
         """Where the database files of ``generation`` lie."""
@@ -119,12 +144,12 @@ class DataDir:
     @property
     def token_path(self) -> str:
         """Where the token lies that lets others join."""
-        return f"{self.path}/token"
+        return f"{self.path}/{TOKEN_FILE}"
 
     @property
     def pki_path(self) -> str:
         """Where certificates of the server's own making lie."""
-        return f"{self.path}/{PKI_FOLDER}"
+        return f"{self.path}/{PKI_DIRECTORY}"
 
     @property
     def authority_path(self) -> str:

@@ -7,12 +7,11 @@ from typing import Final
 import msgpack
 
 from dqlite_py.errors import CorruptFile
-from dqlite_py.journal.datadir import load_sealed, store_sealed
+from dqlite_py.journal.datadir import MANIFEST_FILE, load_sealed, store_sealed
 from dqlite_py.raft import ConfState
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 
-FILE_NAME: Final = "manifest"
 VERSION: Final = 1
 _MAGIC: Final = b"DQPM"
 
@@ -38,7 +37,7 @@ def load(disk: Disk, directory: str) -> Manifest | None:
 
     Raises CorruptFile, NewerFormat or DiskFailed.
     """
-    path = f"{directory}/{FILE_NAME}"
+    path = f"{directory}/{MANIFEST_FILE}"
     body = load_sealed(disk, path, _MAGIC, VERSION)
     if body is None:
         return None
@@ -59,4 +58,4 @@ def store(disk: Disk, directory: str, manifest: Manifest) -> None:
     """
     start = manifest.index, manifest.term, manifest.conf_state
     body = msgpack.packb((manifest.generation, *start, manifest.payload))
-    store_sealed(disk, f"{directory}/{FILE_NAME}", _MAGIC, VERSION, body)
+    store_sealed(disk, f"{directory}/{MANIFEST_FILE}", _MAGIC, VERSION, body)

@@ -13,7 +13,14 @@ from typing import Any
 
 from dqlite_py.errors import InvariantBroken, StartRefused
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.datadir import (
+    EXPORT_DIRECTORY,
+    MANIFEST_FILE,
+    REPAIR_DIRECTORY,
+    STAGING_DIRECTORY,
+    TEMPORARY_DIRECTORY,
+    DataDir,
+)
 from dqlite_py.journal.log_writer import StorageLimits
 from dqlite_py.journal.manifest import Manifest
 from dqlite_py.journal.raft_storage import RaftStorage
@@ -35,10 +42,10 @@ from dqlite_py.replica.catch_up import CatchUps
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.cluster_time import ClusterTime, Reading
 from dqlite_py.replica.contract import Machine, Member, RoutedMachine
-from dqlite_py.replica.databases import HEALING_DIRECTORY, DatabaseSeams, DatabaseSet, check_base
+from dqlite_py.replica.databases import DatabaseSeams, DatabaseSet, check_base
 from dqlite_py.replica.distances import Distances
 from dqlite_py.replica.driver import Driver, LogView, core_config
-from dqlite_py.replica.export import EXPORT_DIRECTORY, Exporter
+from dqlite_py.replica.export import Exporter
 from dqlite_py.replica.figures import ReplicaCounters
 from dqlite_py.replica.healing import CopiesForMembers, Healer
 from dqlite_py.replica.leadership import Leadership
@@ -49,7 +56,7 @@ from dqlite_py.replica.page_checks import PageChecks
 from dqlite_py.replica.reachability import Absences, Neighbours
 from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
 from dqlite_py.replica.routing import PeerPort, Router
-from dqlite_py.replica.snapshots import STAGING_DIRECTORY, Installer, SnapshotSink, SnapshotSource
+from dqlite_py.replica.snapshots import Installer, SnapshotSink, SnapshotSource
 from dqlite_py.replica.space import SpaceReport
 from dqlite_py.replica.space_ledger import SpaceLedger
 from dqlite_py.replica.space_monitor import SpaceMonitor
@@ -57,7 +64,6 @@ from dqlite_py.replica.stamps import Stamper
 from dqlite_py.replica.unfinished import parts_record
 from dqlite_py.seams import Clock, Disk, Network, Random, Worker, Workers
 from dqlite_py.sqlite.connections import SQLITE_VERSION
-from dqlite_py.sqlite.temporary_files import TEMPORARY_DIRECTORY
 
 _CONTEXT_PREFIX_BYTES = 8
 
@@ -459,7 +465,7 @@ class Parts:
             self.tasks,
             self.counters,
             self.settings.warn,
-            f"{self.folder}/{HEALING_DIRECTORY}",
+            f"{self.folder}/{REPAIR_DIRECTORY}",
         )
         self.databases.heals = self.tasks.heals = self.healer.found
         self.copies = CopiesForMembers(
@@ -507,7 +513,7 @@ async def start(
             "or remove it and join again"
         )
     found = manifest
-    catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{manifests.FILE_NAME}")
+    catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
     storage = await log_worker.run(
         lambda: RaftStorage.open(disk, datadir.raft_path, found, storage_limits, create=False)
     )
@@ -568,7 +574,7 @@ def _remove_leftovers(seams: DatabaseSeams, datadir: DataDir, generation: int) -
     """Drop copies, and generations that were never switched to or no longer are in force."""
     root = datadir.databases_path
     for disk in (seams.disk, seams.file_disk):
-        for folder in (EXPORT_DIRECTORY, STAGING_DIRECTORY, HEALING_DIRECTORY, TEMPORARY_DIRECTORY):
+        for folder in (EXPORT_DIRECTORY, STAGING_DIRECTORY, REPAIR_DIRECTORY, TEMPORARY_DIRECTORY):
             copies = f"{datadir.path}/{folder}"
             if disk.exists(copies):
                 disk.rmtree(copies)

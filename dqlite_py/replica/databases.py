@@ -14,13 +14,18 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, disk_failure
 from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.datadir import (
+    DAMAGED_DIRECTORY,
+    REPAIR_DIRECTORY,
+    TEMPORARY_DIRECTORY,
+    DataDir,
+)
 from dqlite_py.journal.reserve import Reserve
 from dqlite_py.journal.sums_file import SumsFile
 from dqlite_py.journal.undo_file import UndoFile
@@ -36,15 +41,13 @@ from dqlite_py.replica.unfinished import ReceivedParts, parts_record
 from dqlite_py.seams import Clock, Disk, Worker, Workers
 from dqlite_py.sqlite.checkpoint import opener_with_reserve
 from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.temporary_files import TEMPORARY_DIRECTORY, TemporaryFiles
+from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.vfs.overflow import Overflow
 from dqlite_py.vfs.sums import ImageSums, PageSums, page_sum
 
 T = TypeVar("T")
 
 # In the data directory; what a crash leaves there goes at the next start.
-HEALING_DIRECTORY: Final = "healing"
-DAMAGED_DIRECTORY: Final = "damaged"  # in the data directory, for whoever wants to look
 _KEPT_MAX = 3  # files there
 _NEXT = "-next"  # behind the name of a file that is about to replace another
 _SMALL_CACHES = {"writer_cache_kib": 2048, "reader_cache_kib": 512}  # there may be hundreds
@@ -213,7 +216,7 @@ class DatabaseSet:
         except CorruptFile as error:
             if error.path != path or not has_company:
                 raise
-            nothing = f"{self._paths.path}/{HEALING_DIRECTORY}/{record.file_name}-nothing"
+            nothing = f"{self._paths.path}/{REPAIR_DIRECTORY}/{record.file_name}-nothing"
             image = Database.create_genesis(record.page_size)
             await self._when_space_allows(lambda: write_file(disk, nothing, image))
             hosted = await self._host(record, base, nothing)

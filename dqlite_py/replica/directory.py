@@ -27,6 +27,7 @@ from dqlite_py.errors import (
     RequestTimeout,
     TooManyDatabases,
 )
+from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import RawNode
 from dqlite_py.replica import entries
@@ -34,7 +35,7 @@ from dqlite_py.replica.catalog import PRIMARY
 from dqlite_py.replica.contract import DatabaseStatus, Machine, Session
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
-from dqlite_py.replica.export import EXPORT_DIRECTORY, DatabaseCopy, Exporter, Spool
+from dqlite_py.replica.export import DatabaseCopy, Exporter, Spool
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.limits import ReplicaLimits

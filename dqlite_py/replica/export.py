@@ -29,6 +29,7 @@ from dqlite_py.errors import (
     RequestTimeout,
     TooManyRequests,
 )
+from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.loop.tenants import TENANT, FairQuota, Tenant
 from dqlite_py.records import dataclass
@@ -127,7 +128,6 @@ class Spool:
 
 
 # In the data directory; what a crash leaves there goes at the next start.
-EXPORT_DIRECTORY: Final = "export"
 # Each open copy takes as much of the disk as its database.
 MOST_COPIES = 2  # for administrators, and as many for other members
 MAX_TENANT_COPIES = 4  # for all tenants together; one tenant gets half of them

@@ -68,7 +68,6 @@ from dqlite_py.vfs.sums import ImageSums
 T = TypeVar("T")
 
 # In the data directory; what a crash leaves there goes at the next start.
-STAGING_DIRECTORY: Final = "staging"
 _NO_ROOM_S = 30.0  # before a copy is tried again on a disk that had no room for it
 _KEEP_STAGE_S = 60.0
 _RETRY_STREAM_S = 10.0  # for which a stage stays usable without a stream

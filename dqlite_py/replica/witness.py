@@ -17,7 +17,7 @@ import msgpack
 
 from dqlite_py.errors import DiskFull, DqliteError, NoLeader, NotLeader, StartRefused
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.datadir import MANIFEST_FILE, DataDir
 from dqlite_py.journal.log_writer import StorageLimits
 from dqlite_py.journal.manifest import Manifest
 from dqlite_py.journal.raft_storage import RaftStorage
@@ -241,7 +241,7 @@ class Witness:
         self._log_worker, self.storage = log_worker, storage
         self._files = FileWorker(outside.workers.serial("files"), datadir.path)
         self._start = manifest.index  # of the log: all up to here is forgotten
-        catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{manifests.FILE_NAME}")
+        catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
         self.history = CatalogHistory(Version(manifest.index, manifest.conf_state, catalog))
         self.tail = Tail(settings.tail)
         self.tail.found(storage)

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from dqlite_py.errors import StartRefused
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.datadir import WITNESS_FILE, DataDir
 
-KIND_FILE: Final = "witness.json"
 """In the data directory of a witness, and of no server."""
 
 
 def require_kind(datadir: DataDir, *, witness: bool) -> None:
     """Raise StartRefused if the directory is a server's and this a witness, or the other way."""
-    if datadir.identity is None or datadir.has_document(KIND_FILE) is witness:
+    if datadir.identity is None or datadir.has_document(WITNESS_FILE) is witness:
         return
     member, folder = f"{datadir.identity.member_id:x}", datadir.path
     way = (
@@ -30,6 +27,6 @@ def require_kind(datadir: DataDir, *, witness: bool) -> None:
 def mark_kind(datadir: DataDir, *, witness: bool) -> None:
     """Say whose data the directory will have; durable, and before the identity is there."""
     if witness:
-        datadir.store_document(KIND_FILE, {})
+        datadir.store_document(WITNESS_FILE, {})
     else:
-        datadir.remove_document(KIND_FILE)
+        datadir.remove_document(WITNESS_FILE)

@@ -26,7 +26,7 @@ from dqlite_py.cluster.rotation import load_former
 from dqlite_py.cluster.tokens import Token
 from dqlite_py.config import Endpoint, ServerConfig
 from dqlite_py.errors import CorruptFile, InvalidSetting, StartRefused
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.datadir import RESET_FLAG_FILE, DataDir
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 from dqlite_py.server.kind import mark_kind, require_kind
@@ -158,7 +158,7 @@ async def reset_cluster(config: ServerConfig, disk: Disk) -> list[str]:
         if resets.is_flagged(datadir):
             raise StartRefused(
                 reason="the cluster was reset already; start this server without --cluster-reset. "
-                f"To reset it again all the same, remove {folder}/{resets.FLAG_FILE} before"
+                f"To reset it again all the same, remove {folder}/{RESET_FLAG_FILE} before"
             )
         security = secure(config, datadir, disk)
         done = await reset_alone(config, datadir, disk, _stored_token(datadir), security)

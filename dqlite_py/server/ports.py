@@ -21,9 +21,9 @@ from dqlite_py.cluster.tokens import Token
 from dqlite_py.config import Endpoint, ServerConfig
 from dqlite_py.errors import StartRefused
 from dqlite_py.http.web import BodyUnusable, WebHandler, WebRequest, WebResponse
+from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.kv.machine import EtcdMachine
 from dqlite_py.metrics.registry import CONTENT_TYPE, Metrics
-from dqlite_py.replica.export import EXPORT_DIRECTORY
 from dqlite_py.replica.replica import Replica
 from dqlite_py.server.services import Services
 from dqlite_py.server.tls import Security

@@ -16,11 +16,11 @@ from random import SystemRandom
 from typing import Final
 
 from dqlite_py.cluster.enrollment_service import MemberView
-from dqlite_py.cluster.tokens import FORMER_TOKEN_FILE_NAME, Token
+from dqlite_py.cluster.tokens import Token
 from dqlite_py.config import DEFAULT_PEER_URLS, Endpoint, ServerConfig
 from dqlite_py.errors import CorruptFile, DqliteError, Fatal, StartRefused
 from dqlite_py.journal import token_file
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.datadir import FORMER_TOKEN_FILE, DataDir
 from dqlite_py.journal.log_writer import StorageLimits
 from dqlite_py.metrics.catalogue import SERIES
 from dqlite_py.metrics.text import head, sample
@@ -126,7 +126,7 @@ def _secrets(disk: Disk, datadir: DataDir) -> tuple[Token, Token | None]:
     text = datadir.load_token()
     if text is None:
         raise CorruptFile(path=datadir.token_path, detail="the cluster's token is missing")
-    path = f"{datadir.path}/{FORMER_TOKEN_FILE_NAME}"
+    path = f"{datadir.path}/{FORMER_TOKEN_FILE}"
     former = token_file.decode(path, disk.read(path)) if disk.exists(path) else None
     return Token.parse(text), None if former is None else Token.parse(former)
 

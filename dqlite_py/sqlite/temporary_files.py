@@ -18,7 +18,6 @@ from dqlite_py.system.time_slices import renew_slice
 from dqlite_py.vfs.sums import PageSums
 from dqlite_py.vfs.wal import MainFileOpener, NodeVFS, VirtualWal
 
-TEMPORARY_DIRECTORY: Final = "temp"  # in the data directory
 TEMPORARY_BYTES_MAX: Final = 4 << 30  # of all temporary files of one database
 _CHECKED_BYTES: Final = 1 << 20  # the files grow by this much between two checks of the free space
 _JOURNAL_MEMORY_BYTES: Final = 2 << 20  # of each statement journal; a longer one goes to the disk

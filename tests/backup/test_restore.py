@@ -16,7 +16,6 @@ from dqlite_py.backup.archive import Origin, SnapshotRefused
 from dqlite_py.backup.restore import (
     BUMP_MAX,
     LEAP,
-    STAGE,
     UNFINISHED_SUFFIX,
     Revisions,
     begin_with,
@@ -31,7 +30,7 @@ from dqlite_py.config import ServerConfig
 from dqlite_py.errors import DataDirInUse
 from dqlite_py.journal import base_index
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.datadir import RESTORE_DIRECTORY, DataDir
 from dqlite_py.kv import store
 from dqlite_py.replica import catalog as catalogs
 from dqlite_py.system.disk import OsDisk
@@ -174,7 +173,7 @@ def test_a_server_killed_while_it_restores_is_a_whole_member_or_none(
         assert code in (0, KILLED)
         datadir = DataDir.open(OsDisk(), str(folder))  # refuses what is half done
         settle(datadir, OsDisk())
-        assert not (folder / STAGE).exists()
+        assert not (folder / RESTORE_DIRECTORY).exists()
         is_member = datadir.identity is not None
         datadir.close()
         if is_member:

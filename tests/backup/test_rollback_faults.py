@@ -21,7 +21,7 @@ from dqlite_py.cluster.beginning import Beginning
 from dqlite_py.cluster.first_start import found
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import DiskFailed
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.datadir import ROLLBACK_DIRECTORY, DataDir
 from dqlite_py.replica import catalog as catalogs
 from dqlite_py.system.disk import OsDisk
 from tests.backup.test_archive import keyspace, table
@@ -72,7 +72,7 @@ def state_of(data: Path) -> tuple[int, int, int, int]:
         assert reset.examine(datadir, OsDisk()).identity.cluster_id == catalog.cluster_id
         with archive.reading(datadir.database_path(1, catalog.databases[1].file_name)) as app:
             ((rows,),) = app.execute("SELECT count(*) FROM t")
-    assert not (data / rollback.WORK_DIRECTORY).exists()
+    assert not (data / ROLLBACK_DIRECTORY).exists()
     return catalog.cluster_id, catalog.parent_id, catalog.branch_index, rows
 
 

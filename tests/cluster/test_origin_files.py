@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.cluster import beginning as origins
 from dqlite_py.cluster.beginning import Missed, Origin
 from dqlite_py.errors import CorruptFile
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.datadir import MARK_FILE, MISSED_FILE, ORIGIN_FILE, DataDir
 from dqlite_py.replica.contract import Member
 from tests.kit.disk import PowerCut, SimulatedDisk
 
@@ -23,9 +23,9 @@ ORIGIN = Origin(2**64 - 2, MEMBERS, {2**64 - 1: b"a" * 16, 7: b"b" * 16}, by_cer
 MISSED = Missed(2**64 - 1, 5, (("http://a:1", "http://a:2"), ("http://b:1",)))
 
 READERS: dict[str, Callable[[DataDir], object]] = {
-    origins.MARK_FILE: lambda datadir: origins.ensure_mark(datadir, Random(2).randbytes),
-    origins.ORIGIN_FILE: origins.load_origin,
-    origins.MISSED_FILE: origins.load_missed,
+    MARK_FILE: lambda datadir: origins.ensure_mark(datadir, Random(2).randbytes),
+    ORIGIN_FILE: origins.load_origin,
+    MISSED_FILE: origins.load_missed,
 }
 
 

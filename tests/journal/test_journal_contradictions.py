@@ -14,7 +14,7 @@ from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.journal import AppendBatch, DataDir, Identity, Manifest, RaftStorage, StorageLimits
 from dqlite_py.journal import base_index as base
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import store_sealed
+from dqlite_py.journal.datadir import MANIFEST_FILE, store_sealed
 from dqlite_py.journal.reserve import Reserve
 from dqlite_py.journal.segment import (
     DATA_START,
@@ -125,7 +125,7 @@ def test_base_index_of_another_length_is_refused() -> None:
 def test_manifest_of_another_shape_is_refused(content: object) -> None:
     disk = SimulatedDisk(Random(1))
     body = msgpack.packb(content)
-    store_sealed(disk, f"/{manifests.FILE_NAME}", b"DQPM", manifests.VERSION, body)
+    store_sealed(disk, f"/{MANIFEST_FILE}", b"DQPM", manifests.VERSION, body)
     with pytest.raises(CorruptFile, match="not a manifest"):
         manifests.load(disk, "")
 

@@ -11,8 +11,9 @@ import apsw
 import pytest
 
 from dqlite_py.errors import CopyRefused, DiskFailed, TooManyRequests
+from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.replica.entries import PartEntry, decode
-from dqlite_py.replica.export import EXPORT_DIRECTORY, MOST_COPIES
+from dqlite_py.replica.export import MOST_COPIES
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import isolate, leader_of, others_than, play, put, settle_follower
 from tests.kit.sql_cluster import NAME, SqlCluster, execute

@@ -35,7 +35,7 @@ from dqlite_py.cluster.gathering import Gathering, Newcomer, Proof, Roster
 from dqlite_py.cluster.tokens import Token
 from dqlite_py.config import load
 from dqlite_py.errors import DqliteError, StartRefused
-from dqlite_py.journal.datadir import IDENTITY_FILE, DataDir
+from dqlite_py.journal.datadir import IDENTITY_FILE, MARK_FILE, MISSED_FILE, DataDir
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.contract import Member
@@ -304,7 +304,7 @@ class World:
             held = server.held
             if held is not None and int(held["member_id"], 16) == member.id:
                 return int(held["cluster_id"], 16) == cluster_id
-            stored = server.disk.files().get(f"{server.path}/{origins.MARK_FILE}")
+            stored = server.disk.files().get(f"{server.path}/{MARK_FILE}")
             if held is None and stored is not None and json.loads(stored)["mark"] == mark:
                 return True
         return False
@@ -391,7 +391,7 @@ class World:
             await asyncio.sleep(TICK_S)
         founder.turn_on()
         await asyncio.sleep(FAR_S + TICK_S)
-        if f"{founder.path}/{origins.MISSED_FILE}" not in founder.disk.files():
+        if f"{founder.path}/{MISSED_FILE}" not in founder.disk.files():
             raise Broken(f"{founder.name} lost its disk and founds anew: {self._standing()}")
 
     async def _write(self) -> None:
