@@ -15,7 +15,7 @@ from dqlite_py.api.pages import Pages
 from dqlite_py.api.serving import ClientServer
 from dqlite_py.api.status import Code
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
-from dqlite_py.kv.compaction import CompactionTimes
+from dqlite_py.kv.compactor import CompactionTimes
 from dqlite_py.kv.machine import EtcdMachine
 from dqlite_py.lease.service import LeaseService, LeaseTimes
 from dqlite_py.metrics.durations import Histogram

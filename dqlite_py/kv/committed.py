@@ -7,17 +7,15 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from dqlite_py import errors
 from dqlite_py.kv import store
+from dqlite_py.kv.machine import EtcdMachine
 from dqlite_py.kv.store import COMPACT_STARTED, NEVER_COMPACTED, View
 from dqlite_py.loop.answers import Answer
 from dqlite_py.loop.askers import is_behind
 from dqlite_py.replica.contract import ReplicaPort, Session
-
-if TYPE_CHECKING:
-    from dqlite_py.kv.machine import EtcdMachine
 
 T = TypeVar("T")
 U = TypeVar("U")

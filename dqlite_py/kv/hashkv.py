@@ -17,7 +17,7 @@ import struct
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import google_crc32c
 
@@ -26,15 +26,13 @@ from dqlite_py.kv import plain_rows, store
 from dqlite_py.kv.commands import Command, Kind
 from dqlite_py.kv.committed import CommittedReader, both
 from dqlite_py.kv.encoded import pair
+from dqlite_py.kv.machine import EtcdMachine
 from dqlite_py.kv.plain_rows import Changes
 from dqlite_py.kv.ranges import check_revision
 from dqlite_py.kv.store import FROM_KEY, MAIN_SHIFT, SUB_LIMIT, SUB_SHIFT, TOMBSTONE, View
 from dqlite_py.loop.askers import ASKER
 from dqlite_py.pb import kv_pb2, rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort
-
-if TYPE_CHECKING:
-    from dqlite_py.kv.machine import EtcdMachine
 
 T = TypeVar("T")
 

@@ -22,14 +22,9 @@ from dqlite_py.kv.encoded import EncodedRange
 from dqlite_py.kv.hashkv import hash_before, hash_kv
 from dqlite_py.kv.long_lists import LongLists
 from dqlite_py.kv.machine import EtcdMachine, alarm_messages
+from dqlite_py.kv.quota import Quota, put_cost_bytes, txn_cost_bytes
 from dqlite_py.kv.store import View
-from dqlite_py.kv.validation import (
-    CALLER_BYTES,
-    Quota,
-    envelope_bytes,
-    put_cost_bytes,
-    txn_cost_bytes,
-)
+from dqlite_py.kv.validation import CALLER_BYTES, envelope_bytes
 from dqlite_py.loop.answers import Answer
 from dqlite_py.loop.askers import ASKER, is_behind
 from dqlite_py.pb import rpc_pb2
@@ -266,10 +261,6 @@ class KvService:
         response.alarms.extend(m for m in raised if wanted in (rpc_pb2.NONE, m.alarm))
         response.header.revision = self._machine.revision
         return response
-
-    async def local_alarms(self) -> list[rpc_pb2.AlarmMember]:
-        """Return the alarms known here, without asking anyone."""
-        return alarm_messages(self._machine.alarms)
 
     def _write(
         self, kind: Kind, request: Message, caller: Caller | None, update: Update | None = None

@@ -16,7 +16,7 @@ from dqlite_py.auth.state import Caller
 from dqlite_py.kv import leases, permissions
 from dqlite_py.kv.commands import Command, Kind
 from dqlite_py.kv.machine import EtcdMachine, LeaseChanges
-from dqlite_py.kv.validation import LEASE_BYTES, Quota
+from dqlite_py.kv.quota import LEASE_BYTES, Quota
 from dqlite_py.lease.lessor import Lessor, Renewal
 from dqlite_py.lease.renewals import ALONE, Renewals, decode, encode
 from dqlite_py.loop.askers import checking

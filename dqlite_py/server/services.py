@@ -39,12 +39,12 @@ from dqlite_py.cluster.admission import JoinService, Promoter, VisitService
 from dqlite_py.cluster.first_start import proven_by_certificate
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import StartRefused
-from dqlite_py.kv.compaction import AutoCompactor, Compactor, PeriodicPolicy, Policy, RevisionPolicy
+from dqlite_py.kv.compactor import AutoCompactor, Compactor, PeriodicPolicy, Policy, RevisionPolicy
 from dqlite_py.kv.hashkv import CorruptionCheck
 from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.kv.quota import Quota
 from dqlite_py.kv.service import AuthCommands, KvService
 from dqlite_py.kv.upkeep import Upkeep
-from dqlite_py.kv.validation import Quota
 from dqlite_py.lease.service import LeaseService, LeaseTables
 from dqlite_py.pb import admin_pb2
 from dqlite_py.replica.assembly import World

@@ -100,6 +100,7 @@ class WatchHub:
         self._judged.set()
         self._changes_of_rights = 0
         self.share = Share(limits.stream_max_bytes)  # of each stream
+        self.fragment_bytes = limits.fragment_bytes
         self.most_watchers_bytes = limits.watchers_bytes
         self.watchers_bytes = 0  # of all streams' watchers
         self.events_total = 0

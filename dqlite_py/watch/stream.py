@@ -6,15 +6,13 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from dqlite_py.kv.machine import EtcdMachine
 from dqlite_py.kv.store import FROM_KEY
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.records import dataclass
-from dqlite_py.watch.history import CHUNK_BYTES, RETRY_S, TRANSIENT, Change, Interest
-
-if TYPE_CHECKING:
-    from dqlite_py.watch.hub import WatchHub
+from dqlite_py.watch.history import CHUNK_BYTES, RETRY_S, TRANSIENT, Change, Chunk, Interest, Told
 
 MOST_RESPONSES = 1024
 BATCH_BYTES = 12 * 1024  # responses are sent together up to this: one frame, with prefixes
@@ -286,6 +284,41 @@ def fragments(prefix: bytes, events: Sequence[bytes], most_bytes: int) -> list[b
     return [response + _FRAGMENT for response in whole[:-1]] + whole[-1:]
 
 
+class Watchable(Protocol):
+    """The part of ``WatchHub`` that a stream uses. The hub documents each member in full."""
+
+    machine: EtcdMachine
+    share: Share
+    delivered: int
+    fragment_bytes: int
+    most_watchers_bytes: int
+    watchers_bytes: int
+    events_total: int
+
+    def header(self, revision: int) -> bytes:
+        """Return this member's response header, encoded as a WatchResponse field."""
+
+    async def read(
+        self, interest: Interest, first: int, last: int, most_bytes: int, *, past: bool
+    ) -> Chunk:
+        """Read one chunk of the events from revision ``first`` to ``last``."""
+
+    async def read_told(self, interest: Interest, first: int, last: int, most_bytes: int) -> Told:
+        """Read one chunk of events as a single run of encoded WatchResponse fields."""
+
+    def attach(self, watcher: Watcher) -> None:
+        """Start to deliver new revisions to a watcher that has caught up."""
+
+    def detach(self, watcher: Watcher) -> None:
+        """Stop delivering new revisions to a watcher."""
+
+    def schedule(self, stream: WatchStream) -> None:
+        """Queue a stream for one call of ``catch_up`` by a worker task."""
+
+    def want_progress(self, stream: WatchStream) -> None:
+        """Have the stream send a progress response once the current revision is delivered."""
+
+
 class WatchStream:
     """Everything a stream sends goes through its one outbox, which is what keeps it in order.
 
@@ -293,7 +326,7 @@ class WatchStream:
     catch-up workers bring it on from the database, one chunk at a time, while there is room.
     """
 
-    def __init__(self, hub: WatchHub, refusal: Refusal) -> None:
+    def __init__(self, hub: Watchable, refusal: Refusal) -> None:
         self._hub = hub
         self._refused = refusal
         self.outbox = Outbox(hub.share)
@@ -343,7 +376,7 @@ class WatchStream:
             return
         watch_id = request.watch_id or self._free_id()
         start = request.start_revision or self._hub.machine.revision + 1
-        watcher = Watcher(self, watch_id, request, start, self._hub.limits.fragment_bytes)
+        watcher = Watcher(self, watch_id, request, start, self._hub.fragment_bytes)
         self._watchers[watch_id] = watcher
         self._hub.watchers_bytes += watcher.size_bytes
         self._answer(watch_id, created=True)

@@ -19,7 +19,7 @@ from dqlite_py.journal.datadir import DataDir, Identity
 from dqlite_py.journal.log_writer import StorageLimits
 from dqlite_py.journal.manifest import Manifest
 from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.kv.compaction import Compactor
+from dqlite_py.kv.compactor import Compactor
 from dqlite_py.kv.machine import EtcdMachine
 from dqlite_py.kv.service import KvService
 from dqlite_py.pb import rpc_pb2

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.kv import compaction, superseded
+from dqlite_py.kv import compaction, compactor, superseded
 from dqlite_py.kv.commands import Command, CompactRows, Kind
 from dqlite_py.kv.committed import CommittedReader
-from dqlite_py.kv.compaction import AutoCompactor, Compactor, PeriodicPolicy, Policy, RevisionPolicy
+from dqlite_py.kv.compactor import AutoCompactor, Compactor, PeriodicPolicy, Policy, RevisionPolicy
 from dqlite_py.kv.machine import EtcdMachine
 from dqlite_py.kv.running_lists import COUNTS_S, RunningList
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -138,7 +138,7 @@ def test_how_a_compaction_finds_the_rows_does_not_show(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compaction, "STEP_ROWS", 1 + 3 * seed)
-    monkeypatch.setattr(compaction, "FOUND_PAGES", 1 + 2 * seed)
+    monkeypatch.setattr(compactor, "FOUND_PAGES", 1 + 2 * seed)
     for name, value in (
         *(("_LOOKED_AT_ONCE", 1 + 5 * seed), ("FOUND_MAX", 10 + 9 * seed)),
         *(("_SORTED_AT_ONCE", 4 + seed), ("_SAMPLED", 1 + seed % 2)),
@@ -225,7 +225,7 @@ async def compact_by_itself(etcd: SingleEtcd, revision: int) -> None:
 
 
 @pytest.mark.parametrize("error", [errors.RequestTimeout, errors.TooManyRequests])
-@pytest.mark.parametrize("look", [(compaction, "has_scattered"), (superseded, "_look")])
+@pytest.mark.parametrize("look", [(compactor, "has_scattered"), (superseded, "_look")])
 def test_rows_go_although_the_history_can_not_be_looked_at(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch, error: type[errors.DqliteError], look: Any
 ) -> None:
@@ -255,7 +255,7 @@ def compaction_of(etcd: SingleEtcd, keys: list[bytes], *, compacts: bool = True)
 
 
 def test_long_values_are_deleted_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compaction, "STEP_BYTES", 1000)
+    monkeypatch.setattr(compactor, "STEP_BYTES", 1000)
     etcd = SingleEtcd()
     for _ in range(10):
         etcd.put(b"k", bytes(500))
@@ -268,7 +268,7 @@ def test_long_values_are_deleted_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch
 def test_a_deleted_key_stays_deleted_when_a_step_fails_and_the_leader_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(compaction, "FOUND_PAGES", 1)
+    monkeypatch.setattr(compactor, "FOUND_PAGES", 1)
     etcd = SingleEtcd()
     etcd.put(b"gone")
     etcd.put(b"kept")
@@ -322,7 +322,7 @@ def test_physical_compaction_answers_when_the_rows_are_gone(etcd: SingleEtcd) ->
 def test_the_next_leader_finishes_what_the_last_began(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(compaction, "FOUND_PAGES", 1)
+    monkeypatch.setattr(compactor, "FOUND_PAGES", 1)
 
     async def main() -> None:
         compactor = Compactor(etcd.replica, etcd.machine)
@@ -346,7 +346,7 @@ def test_the_next_leader_finishes_what_the_last_began(
 
 @pytest.mark.parametrize(
     ("silent", "ended", "gone_s"),
-    [(False, False, compaction.LISTS_S), (True, False, 20 + COUNTS_S), (False, True, 20)],
+    [(False, False, compactor.LISTS_S), (True, False, 20 + COUNTS_S), (False, True, 20)],
 )
 def test_rows_are_left_to_lists_that_have_begun_but_not_for_ever(
     etcd: SingleEtcd, silent: bool, ended: bool, gone_s: float

@@ -13,7 +13,7 @@ import pytest
 from dqlite_py import errors
 from dqlite_py.kv import hashkv, plain_rows, store
 from dqlite_py.kv.commands import Command, Kind
-from dqlite_py.kv.compaction import Compactor
+from dqlite_py.kv.compactor import Compactor
 from dqlite_py.kv.hashkv import CorruptionCheck
 from dqlite_py.loop.askers import ASKER
 from dqlite_py.pb import rpc_pb2 as rpc

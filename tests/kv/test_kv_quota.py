@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.kv.validation import Quota, put_cost_bytes, txn_cost_bytes
+from dqlite_py.kv.quota import Quota, put_cost_bytes, txn_cost_bytes
 from dqlite_py.lease.service import LeaseTables
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import SingleEtcd, op_delete, op_put, op_range, op_txn

@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.kv import leases, validation
-from dqlite_py.kv.compaction import Compactor
+from dqlite_py.kv.compactor import Compactor
 from dqlite_py.kv.machine import EtcdMachine
 from dqlite_py.kv.service import KvService
 from dqlite_py.lease.service import LeaseTables

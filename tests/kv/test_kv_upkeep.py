@@ -208,4 +208,4 @@ def test_an_alarm_that_nobody_knows_is_not_raised(alarm: int) -> None:
     request = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=5)
     request.alarm = alarm  # type: ignore[assignment]
     assert not asyncio.run(one.kv.alarm(request)).alarms
-    assert not asyncio.run(one.kv.local_alarms())
+    assert not one.machine.alarms

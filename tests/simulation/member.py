@@ -24,7 +24,7 @@ from dqlite_py.errors import (
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import DataDir, Identity
 from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.kv.compaction import Compactor
+from dqlite_py.kv.compactor import Compactor
 from dqlite_py.kv.store import FIRST_REVISION
 from dqlite_py.lease.service import LeaseService, LeaseTables
 from dqlite_py.raft import Message, Role
