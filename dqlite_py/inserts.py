@@ -10,13 +10,13 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 
 MERGED_CHARACTERS: Final = 64 << 10
 
 # An INSERT whose rows have the same effect in one statement with others. Values that read a table
 # or the connection's counters do not qualify, because each must see the rows before it.
-_BLANK: Final = lexer.BLANK
+_BLANK: Final = sqltext.BLANK
 _QUOTED: Final = r"""(?>"(?>[^"]++|"")*+"|`(?>[^`]++|``)*+`|\[[^\]]*+\])"""
 _STRING: Final = r"'(?>[^']++|'')*+'"
 _NAME: Final = rf"(?>{_QUOTED}|{_STRING}|\w++)"

@@ -9,14 +9,12 @@ import re
 from itertools import islice
 from typing import Final, Literal, NamedTuple
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 
 Verb = Literal["BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "ROLLBACK TO"]
 
 _CONTROL_WORDS_MAX: Final = 8
-MAY_CONTROL: Final = re.compile(
-    rf"{lexer.BLANK}*+(?:begin|commit|end|rollback|savepoint|release)\b", re.IGNORECASE | re.DOTALL
-)
+MAY_CONTROL: Final = sqltext.statement_pattern(r"(?:begin|commit|end|rollback|savepoint|release)\b")
 # To SQLite, a dollar sign and every character beyond ASCII are parts of a word.
 _WORD: Final = r"[\w$\x80-\U0010ffff]"
 # The grammar applies to a statement's tokens, joined by NUL.
@@ -32,7 +30,7 @@ _SYNTAX: Final[dict[Verb, str]] = {
 }
 _GRAMMAR: Final = {verb: re.compile(syntax, re.IGNORECASE) for verb, syntax in _SYNTAX.items()}
 TOKEN: Final = re.compile(
-    rf"(?P<numbered>\?\d*)|(?P<named>[:@$]{_WORD}+)|(?![\s\ufeff]){_WORD}+|{lexer.TOKEN.pattern}",
+    rf"(?P<numbered>\?\d*)|(?P<named>[:@$]{_WORD}+)|(?![\s\ufeff]){_WORD}+|{sqltext.TOKEN.pattern}",
     re.DOTALL,
 )
 
@@ -46,7 +44,7 @@ class Control(NamedTuple):
     @property
     def key(self) -> str:
         """The name by which SQLite finds the savepoint."""
-        return lexer.folded(self.savepoint)
+        return sqltext.folded(self.savepoint)
 
     def apply_to(self, savepoints: list[str]) -> None:
         """Update the keys of the open savepoints, oldest first, after this statement succeeded."""
@@ -65,7 +63,7 @@ def control_of(sql: str) -> Control | None:
     if not MAY_CONTROL.match(sql):
         return None
     tokens = (token.group() for token in TOKEN.finditer(sql))
-    words = (token for token in tokens if not lexer.is_blank(token))
+    words = (token for token in tokens if not sqltext.is_blank(token))
     text = "\0".join(islice(words, _CONTROL_WORDS_MAX)).removesuffix("\0;")
     for verb, grammar in _GRAMMAR.items():
         if parsed := grammar.fullmatch(text):

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import orjson
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 from dqlite_py.api import rqlite_steps
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.pb import sql_pb2 as pb
@@ -93,7 +93,7 @@ def script(body: bytes) -> Sequence[pb.Statement]:
     except UnicodeDecodeError:
         raise _bad("the statements are not UTF-8") from None
     found = pb.ExecuteRequest().statements
-    for sql in lexer.split(text):
+    for sql in sqltext.split(text):
         if control_of(sql) is not None:
             return [pb.Statement(sql=text)]
         found.add(sql=sql)
@@ -132,7 +132,7 @@ def _in_order(sql: str, positional: list[Any], named: Mapping[str, Any]) -> list
     """Merge named and positional values into the order of the placeholders of ``sql``."""
     count = 0
     by_position: dict[int, Any] = {}
-    for part in lexer.split(sql):
+    for part in sqltext.split(sql):
         in_part, names = rqlite_steps.placeholders(part)
         by_position |= {count + at: named[name] for at, name in names.items() if name in named}
         count += in_part

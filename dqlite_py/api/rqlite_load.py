@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from typing import IO, Final
 
-from dqlite_py import inserts, lexer
+from dqlite_py import inserts, sqltext
 from dqlite_py.api import rqlite_stream
 from dqlite_py.api.rqlite_answer import UNKNOWN, Results, is_outcome_unknown, plain
 from dqlite_py.api.rqlite_backup import download
@@ -109,8 +109,8 @@ class Upload:
             except UnicodeDecodeError:
                 raise Refused(Code.INVALID_ARGUMENT, "the statements are not UTF-8") from None
             start = 0
-            while (end := lexer.statement_end(text, start)) is not None:
-                if not lexer.is_empty(sql := text[start:end]):
+            while (end := sqltext.statement_end(text, start)) is not None:
+                if not sqltext.is_empty(sql := text[start:end]):
                     yield sql.strip()
                 start = end
             text = text[start:]
@@ -121,7 +121,7 @@ class Upload:
             except Refused:
                 del text, data  # the traceback would keep them
                 raise
-        if not lexer.is_empty(text):
+        if not sqltext.is_empty(text):
             yield text.strip()
 
     def _reserve(self, size_bytes: int) -> None:

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
+from dqlite_py import sqltext
 from dqlite_py.api import rqlite_stream
 from dqlite_py.api.rqlite_answer import NOT_RUN, Results
 from dqlite_py.api.rqlite_options import Options
@@ -23,7 +24,6 @@ from dqlite_py.api.rqlite_statements import (
     Run,
     Statements,
     create_database,
-    first_word,
     in_vain,
     require_creatable,
 )
@@ -35,7 +35,6 @@ from dqlite_py.api.rqlite_steps import (
     Step,
     statement_error,
 )
-from dqlite_py.client import pragmas
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.loop.aside import Aside
 from dqlite_py.pb import sql_pb2 as pb
@@ -158,8 +157,8 @@ class Script:
             elif nesting.is_open:
                 await self._explicit_transaction()
             elif SETS_FOREIGN_KEYS.match(step.sql):
-                _, value = pragmas.parted(step.sql)
-                self._statements.connection.foreign_keys = pragmas.is_on(value or "")
+                _, value = sqltext.parted(step.sql)
+                self._statements.connection.foreign_keys = sqltext.is_on(value or "")
                 self._hold(pb.Result())
                 await self._report_held()
             elif step.is_last:
@@ -416,7 +415,8 @@ def inside_transaction(steps: Iterable[Step]) -> Iterator[Step]:
 def only_reads(steps: Iterable[Step], is_atomic: bool) -> bool:
     """Return whether every step is a query or, unless the URL has `transaction`, control."""
     return all(
-        not is_atomic if step.control else first_word(step.sql) in ONLY_READ for step in steps
+        not is_atomic if step.control else sqltext.first_word(step.sql) in ONLY_READ
+        for step in steps
     )
 
 

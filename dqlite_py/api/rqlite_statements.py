@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 import msgpack
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 from dqlite_py.api.rqlite_answer import Answer, Results, plain
 from dqlite_py.api.rqlite_json import RowsWriter
 from dqlite_py.api.rqlite_options import Options
@@ -22,9 +21,9 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import values
 from dqlite_py.sql.keyspace import KEYSPACE
 from dqlite_py.sqlite.change_log import is_switch
-from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.dry_run import refusal_by_new
 from dqlite_py.sqlite.statements import FULL, TOO_LARGE
+from dqlite_py.sqltext import statement_pattern
 
 SQL: Final = "/dqlite.v1.SQL/"
 EXECUTE: Final = SQL + "Execute"
@@ -33,10 +32,8 @@ READONLY: Final = 8  # SQLite's code
 OF_ALL: Final = frozenset({FULL, TOO_LARGE})  # what SQLite may say of a request, not a statement
 ONLY_READ: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})  # the first words
 # They may take no company.
-ALONE: Final = re.compile(rf"{BLANK}(?:pragma|vacuum)\b", re.IGNORECASE | re.DOTALL)
-_CHANGES_ROWS: Final = re.compile(
-    rf"{BLANK}(?:insert|replace|update|delete|with)\b", re.IGNORECASE | re.DOTALL
-)
+ALONE: Final = statement_pattern(r"(?:pragma|vacuum)\b")
+_CHANGES_ROWS: Final = statement_pattern(r"(?:insert|replace|update|delete|with)\b")
 MAY_READ: Final = ONLY_READ | {"WITH", "PRAGMA"}
 ROWS_AT_ONCE: Final = 1000  # are written as JSON; others have the event loop between
 STATEMENTS_AT_ONCE: Final = 1000  # are looked at, likewise
@@ -228,7 +225,8 @@ class Statements:
 
     async def read_and_write_together(self, said: Sequence[pb.Statement]) -> None:
         """Run statements of both kinds in one transaction."""
-        if all(first_word(one.sql) in ONLY_READ for one in said):  # who may not write may do this
+        # A user without write permission may run these.
+        if all(sqltext.first_word(one.sql) in ONLY_READ for one in said):
             await self.read_together(said)
         else:
             await self.write_together(said)
@@ -239,7 +237,7 @@ class Statements:
         for at, one in enumerate(said):
             if at % STATEMENTS_AT_ONCE == 0:
                 await asyncio.sleep(0)
-            if first_word(one.sql) in MAY_READ and not is_switch(one.sql):
+            if sqltext.first_word(one.sql) in MAY_READ and not is_switch(one.sql):
                 await self.write(writes)
                 writes = []
                 if await self.read(one, may_write=True):
@@ -439,12 +437,6 @@ class _Rows:
 def _unpacked(rows: bytes) -> tuple[tuple[Any, ...], ...]:
     found: tuple[tuple[Any, ...], ...] = msgpack.unpackb(rows, use_list=False)  # in half the time
     return found
-
-
-def first_word(sql: str) -> str:
-    """Return the first word of a statement in capitals."""
-    first = next(lexer.tokens(sql), None)
-    return "" if first is None else first.group().upper()
 
 
 def _value(value: pb.Value) -> Any:

@@ -6,25 +6,22 @@ statements, called steps here; its result is that of the last step, or the first
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.dry_run import refusal_by_new
 from dqlite_py.sqlite.statements import ERROR
+from dqlite_py.sqltext import statement_pattern
 from dqlite_py.transaction_control import MAY_CONTROL, TOKEN, Control, control_of
 
 RANGE: Final = 25  # SQLITE_RANGE
 NESTED_BEGIN: Final = "cannot start a transaction within a transaction"  # SQLite's text
 _VARIABLES_MAX: Final = 32766  # SQLite's limit
-BEGINS: Final = re.compile(rf"{BLANK}(?:begin|savepoint)\b", re.IGNORECASE | re.DOTALL)
-SETS_FOREIGN_KEYS: Final = re.compile(
-    rf"{BLANK}pragma\s+(?:main\s*\.\s*)?foreign_keys\s*[=(]", re.IGNORECASE | re.DOTALL
-)
+BEGINS: Final = statement_pattern(r"(?:begin|savepoint)\b")
+SETS_FOREIGN_KEYS: Final = statement_pattern(r"pragma\s+(?:main\s*\.\s*)?foreign_keys\s*[=(]")
 
 
 class Step(NamedTuple):
@@ -77,7 +74,7 @@ def is_script(strings: Iterable[pb.Statement]) -> bool:
             has_setting = True
         elif has_setting or MAY_CONTROL.match(sql):
             return True
-        if ";" in sql and (end := lexer.statement_end(sql)) and not lexer.is_empty(sql[end:]):
+        if ";" in sql and (end := sqltext.statement_end(sql)) and not sqltext.is_empty(sql[end:]):
             return True
     return False
 
@@ -85,7 +82,7 @@ def is_script(strings: Iterable[pb.Statement]) -> bool:
 def steps(strings: Iterable[pb.Statement]) -> Iterator[Step]:
     """Yield the steps of all strings: at least one for each."""
     for one in strings:
-        parts = list(lexer.split(one.sql)) or [""]
+        parts = list(sqltext.split(one.sql)) or [""]
         given = one.parameters[0] if one.parameters else pb.Parameters()
         if given.positional and (len(parts) > 1 or control_of(parts[0])):
             yield from _with_shared_values(parts, given.positional)

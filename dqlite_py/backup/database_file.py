@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from itertools import islice
@@ -11,19 +10,17 @@ from typing import Any, Final, TypeVar
 import apsw
 
 from dqlite_py.sql.limits import SqlLimits, Work
-from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.costs import TOKENS, VALUE_BYTES_MAX, schema_text_bytes
 from dqlite_py.sqlite.guard import TEXT_BYTES_MAX, Guard
 from dqlite_py.sqlite.statements import ERROR, StatementError, Statements
 from dqlite_py.sqlite.supervisor import SUPERVISOR
+from dqlite_py.sqltext import statement_pattern
 
 T = TypeVar("T")
 
 STATEMENT_BYTES_MAX: Final = 2 * VALUE_BYTES_MAX + (1 << 20)  # the largest row, in hexadecimal
-WRITABLE_SCHEMA: Final = re.compile(
-    rf"{BLANK}pragma\s+writable_schema\s*=\s*(\w+)\s*;?", re.IGNORECASE | re.DOTALL
-)
+WRITABLE_SCHEMA: Final = statement_pattern(r"pragma\s+writable_schema\s*=\s*(\w+)\s*;?")
 _PROGRESS_STEPS: Final = 20_000
 _TOO_EXPENSIVE: Final = "it takes too much time or memory: download the database file instead"
 _TOKEN_BYTES: Final = 64  # of memory, about, to analyze one token of a statement

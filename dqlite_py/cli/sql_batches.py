@@ -9,8 +9,9 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from dqlite_py import sqltext
 from dqlite_py.cli.sql_script import Sql
-from dqlite_py.client import Connection, statements
+from dqlite_py.client import Connection
 from dqlite_py.client.rows import CHANGES
 from dqlite_py.client.scripts import BATCH_STATEMENTS
 
@@ -76,6 +77,8 @@ def _finished(batch: Batch) -> Iterator[tuple[int, str | Batch]]:
 
 
 def _only_writes(text: str) -> bool:
-    if not isinstance(text, Sql) or statements.verb(text) not in CHANGES:
+    if not isinstance(text, Sql) or sqltext.verb(text) not in CHANGES:
         return False
-    return not (_RETURNING.search(text) and any(map(_RETURNING.fullmatch, statements.tokens(text))))
+    return not (
+        _RETURNING.search(text) and any(map(_RETURNING.fullmatch, sqltext.token_texts(text)))
+    )

@@ -16,7 +16,7 @@ from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 from prompt_toolkit.lexers import PygmentsLexer
 from pygments.lexers.sql import SqlLexer
 
-from dqlite_py.client import statements
+from dqlite_py import sqltext
 
 KEYWORDS = """
     ALTER AND AS ASC BEGIN BETWEEN BY CASE COMMIT CREATE DEFAULT DELETE DESC DISTINCT DROP ELSE END
@@ -91,7 +91,7 @@ def open_prompt(completer: Completer) -> PromptSession[str]:
     @keys.add("enter")
     def _(event: KeyPressEvent) -> None:
         text = meant(event.current_buffer.text)
-        if text.startswith(".") or statements.is_complete(text):
+        if text.startswith(".") or sqltext.is_complete(text):
             event.current_buffer.validate_and_handle()
         else:
             event.current_buffer.insert_text("\n")

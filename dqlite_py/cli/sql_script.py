@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from dqlite_py import lexer
-from dqlite_py.client import statements
-from dqlite_py.client.pragmas import SWITCHES, is_on, parted
+from dqlite_py import sqltext
+from dqlite_py.client.pragmas import SWITCHES
+from dqlite_py.sqltext import is_on, parted
 
 TRANSACTIONS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"}
 
@@ -18,12 +18,12 @@ def first_transaction(text: str) -> list[str]:
 
     Nothing if it has a pragma of those that say how statements work: more may be allowed then.
     """
-    parts = [part for part in statements.split(text) if statements.verb(part)]
-    pragmas = [parted(part) for part in parts if statements.verb(part) == "PRAGMA"]
+    parts = [part for part in sqltext.split(text) if sqltext.verb(part)]
+    pragmas = [parted(part) for part in parts if sqltext.verb(part) == "PRAGMA"]
     if any(name in SWITCHES and is_on(value or "") for name, value in pragmas):
         return []
-    parts = [part for part in parts if statements.verb(part) != "PRAGMA"]
-    verbs = [statements.verb(part) for part in parts]
+    parts = [part for part in parts if sqltext.verb(part) != "PRAGMA"]
+    verbs = [sqltext.verb(part) for part in parts]
     ends = (number for number, verb in enumerate(verbs) if number and verb in TRANSACTIONS)
     if verbs and verbs[0] in TRANSACTIONS:
         return parts[1 : next(ends, len(parts))]
@@ -84,19 +84,23 @@ class _Splitter:
             self._add(number, line[start : len(line) if _SPACE.match(line, end) else end])
             start += len(self._parts[-1])
             part, self._parts = "".join(self._parts), []
-            ends = lexer.TRIGGER_END.match(part) if self._trigger else not lexer.TRIGGER.match(part)
+            ends = (
+                sqltext.TRIGGER_END.match(part)
+                if self._trigger
+                else not sqltext.TRIGGER.match(part)
+            )
             self._trigger.append(part)
             if ends:
                 yield from self.take()
         rest = line[start:]
-        if not self.is_idle or self._closer or not lexer.is_empty(rest):
+        if not self.is_idle or self._closer or not sqltext.is_empty(rest):
             self._add(number, rest)
 
     def take(self) -> Iterator[tuple[int, str]]:
         """Yield the pending text, unless it has only comments, and begin the next statement."""
         text = "".join(self._trigger + self._parts)
         self._parts, self._trigger = [], []
-        if not lexer.is_empty(text.rstrip()):
+        if not sqltext.is_empty(text.rstrip()):
             yield self._first_line, Sql(text)
 
     def _add(self, number: int, text: str) -> None:
@@ -113,7 +117,7 @@ class _Splitter:
                 if end < 0:
                     return
                 at, self._closer = end + len(self._closer), ""
-            plain = lexer.BEFORE_SEMICOLON.match(line, at)
+            plain = sqltext.BEFORE_SEMICOLON.match(line, at)
             assert plain is not None, "the pattern matches the empty string"
             at = plain.end()
             if at == len(line):

@@ -11,9 +11,9 @@ from typing import Any, Self
 from dqlite_py.client.exceptions import OperationalError, ProgrammingError
 from dqlite_py.client.pragmas import ERROR, READONLY
 from dqlite_py.client.session import REQUEST_MAX_BYTES, Session
-from dqlite_py.client.statements import quoted
 from dqlite_py.client.values import Verbatim
 from dqlite_py.pb import sql_pb2
+from dqlite_py.sqltext import quoted
 
 NOBODY_ELSE: AbstractAsyncContextManager[None] = nullcontext()
 

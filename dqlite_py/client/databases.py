@@ -10,7 +10,6 @@ from typing import Any
 
 from dqlite_py.client.exceptions import OperationalError
 from dqlite_py.client.servers import Effect, Servers
-from dqlite_py.client.statements import quoted
 from dqlite_py.client.wire import (
     BACKUP,
     CREATE_DATABASE,
@@ -23,6 +22,7 @@ from dqlite_py.client.wire import (
     Wire,
 )
 from dqlite_py.pb import sql_pb2
+from dqlite_py.sqltext import quoted
 
 
 async def create(

@@ -17,11 +17,11 @@ from urllib.parse import quote
 
 import apsw
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 from dqlite_py.client.exceptions import DatabaseError, DataError, ProgrammingError
 from dqlite_py.client.pragmas import TOO_LARGE
-from dqlite_py.client.statements import quoted, tokens
 from dqlite_py.client.values import Verbatim
+from dqlite_py.sqltext import quoted, token_texts
 
 if TYPE_CHECKING:
     from dqlite_py.client.connection import Connection
@@ -173,21 +173,21 @@ def matching(query: Query, pattern: str) -> list[str]:
 def _chosen(
     query: Query, schema: list[_Object], names: Sequence[str], *, whole: bool
 ) -> list[_Object]:
-    existing = {lexer.folded(entry.name) for entry in schema}
+    existing = {sqltext.folded(entry.name) for entry in schema}
     wanted: set[str] = set()
     for name in names:
-        found = [name] if lexer.folded(name) in existing else matching(query, name)
+        found = [name] if sqltext.folded(name) in existing else matching(query, name)
         if whole and not found:
             raise ProgrammingError(f"cannot dump {name!r}: no table has this name or pattern")
-        wanted.update(map(lexer.folded, found))
+        wanted.update(map(sqltext.folded, found))
     return [
-        entry for entry in schema if lexer.folded(entry.table if whole else entry.name) in wanted
+        entry for entry in schema if sqltext.folded(entry.table if whole else entry.name) in wanted
     ]
 
 
 def _terminated(sql: str) -> str:
     """Append a semicolon. SQLite stores a comment at the end of a view or an index."""
-    *_, last = (token.group() for token in lexer.TOKEN.finditer(sql))
+    *_, last = (token.group() for token in sqltext.TOKEN.finditer(sql))
     if last.startswith("--"):
         return f"{sql}\n;"
     is_open_comment = last.startswith("/*") and not last[2:].endswith("*/")
@@ -196,7 +196,9 @@ def _terminated(sql: str) -> str:
 
 def _sequences(query: Query, tables: list[_Object], *, of_all: bool) -> Iterator[str]:
     """Yield the AUTOINCREMENT counters. sqlite_sequence exists only once a table needs it."""
-    names = [entry.name for entry in tables if "AUTOINCREMENT" in map(str.upper, tokens(entry.sql))]
+    names = [
+        entry.name for entry in tables if "AUTOINCREMENT" in map(str.upper, token_texts(entry.sql))
+    ]
     if not names:
         return
     where = "" if of_all else f" WHERE name IN ({','.join(map(_text, names))})"
@@ -348,7 +350,7 @@ class _VirtualTable:
     def __init__(self, query: Query, entry: _Object) -> None:
         self._query = query
         self._entry = entry
-        words = [word.strip("'\"`[]").lower() for word in tokens(entry.sql)]
+        words = [word.strip("'\"`[]").lower() for word in token_texts(entry.sql)]
         self._words = words[words.index("using") + 1 :]
         self._module = self._words[0]
         self.shadows: set[str] = set()

@@ -9,11 +9,11 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from dqlite_py import lexer
 from dqlite_py.client.exceptions import OperationalError
 from dqlite_py.client.rows import CHANGES, INSERTS, Rows
-from dqlite_py.client.statements import remembered, require_single
+from dqlite_py.client.statements import require_single
 from dqlite_py.pb import sql_pb2
+from dqlite_py.sqltext import is_on, parted, remembered
 
 # Pragmas that say how its statements work; all but the first are off unless asked for.
 SWITCHES = ("foreign_keys", "recursive_triggers", "ignore_check_constraints", "legacy_alter_table")
@@ -21,7 +21,6 @@ QUERY_ONLY = "query_only"
 ERROR = 1  # SQLITE_ERROR
 READONLY = 8  # SQLITE_READONLY
 TOO_LARGE = 18  # SQLITE_TOOBIG
-_ON = {"1", "on", "yes", "true"}
 _ASKS = re.compile(
     rf"\bpragma(?:_(?:data_version|{'|'.join(SWITCHES)}))?\b|\blast_insert_rowid\b|changes\s*\(",
     re.IGNORECASE,
@@ -34,22 +33,6 @@ def asks_connection(sql: str) -> bool:
     small = sql.lower()  # these searches are far faster than the regular expression
     may_ask = "pragma" in small or "changes" in small or "last_insert_rowid" in small
     return may_ask and _ASKS.search(sql) is not None
-
-
-def is_on(value: str) -> bool:
-    """Tell whether a pragma's value, in small letters, switches it on."""
-    return value in _ON or (value.isdecimal() and int(value) != 0)
-
-
-@remembered
-def parted(sql: str) -> tuple[str, str | None]:
-    """Return a pragma's name in small letters, and its value if it has one."""
-    words = [found.group().lower() for found in lexer.tokens(sql)]
-    words = [word for word in words if word != ";"][1:]
-    if words[1:2] == ["."]:  # a schema
-        del words[:2]
-    value = words[2].strip("'\"") if len(words) > 2 else None
-    return (words[0] if words else ""), value
 
 
 def changed_last(result: sql_pb2.Result) -> int:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
-from dqlite_py import inserts
+from dqlite_py import inserts, sqltext
 from dqlite_py.client import statements
 from dqlite_py.client.exceptions import INTERRUPTED, Error, TransactionLost
 from dqlite_py.client.rows import CHANGES
@@ -43,7 +43,7 @@ class Script:
 
     async def run(self, script: str) -> None:
         """Run the statements; see ``Session.execute_script`` for what forms a transaction."""
-        parts = [(verb, sql) for sql in statements.split(script) if (verb := statements.verb(sql))]
+        parts = [(verb, sql) for sql in sqltext.split(script) if (verb := sqltext.verb(sql))]
         definitions = " ".join(sql for verb, sql in parts if verb in {"CREATE", "ALTER"}).lower()
         self._declares_foreign_key = "references" in definitions or "rename" in definitions
         self._declares_deferred = "deferred" in definitions

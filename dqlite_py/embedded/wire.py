@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
+from dqlite_py import sqltext
 from dqlite_py.api.routes import Call, Route, each
 from dqlite_py.api.status import status_of
 from dqlite_py.auth.state import OWNER
@@ -284,7 +285,7 @@ class InsideSession(Session):
         """Return the answer if it can be had here, where the program's own functions are."""
         names, kept = self.lending.names, self.kept.asked_by(sql)  # a view may ask for what is kept
         known = ANYBODYS if kept is None else state(kept)
-        if not names or names.isdisjoint(map(str.lower, statements.tokens(sql))):
+        if not names or names.isdisjoint(map(str.lower, sqltext.token_texts(sql))):
             return self._read(self._name, partial(look, sql=sql, parameters=values, state=known))
 
         def with_functions(connection: object) -> Found | StatementError | None:

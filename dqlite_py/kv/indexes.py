@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 from dqlite_py.kv.store import first
 from dqlite_py.replica.contract import Session
 from dqlite_py.sqlite.statements import ERROR, FULL, StatementError
@@ -92,7 +92,7 @@ class Change(NamedTuple):
 
 def parse(sql: str) -> Change:
     """Return what a statement asks for. Raises StatementError for any other statement."""
-    words = [word for word in lexer.tokens(sql) if word.group() != ";"]
+    words = [word for word in sqltext.tokens(sql) if word.group() != ";"]
     statement = " ".join(word.group().lower() for word in words)
     if made := _CREATE.fullmatch(statement):
         opening = words[8 if made["lenient"] else 5]
@@ -186,7 +186,7 @@ def evaluated(expression: str, row: str) -> str:
     """
     if len(expression) > LENGTH_MAX:
         raise refusal(f"an indexed expression has up to {LENGTH_MAX} characters")
-    words = [found.group() for found in lexer.tokens(expression)]
+    words = [found.group() for found in sqltext.tokens(expression)]
     if len(words) < 2 or not any(word.lower() in COLUMNS for word in words):
         raise refusal(f"an index is on an expression of key or value, such as {_EXAMPLE}")
     reader = _Reader(words, row)

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 from dqlite_py.auth.book import AuthBook
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import NoLeader, RequestRefused, RequestTimeout, ServerStopped
@@ -274,7 +274,7 @@ def _renamed_into(sql: str, names: Sequence[str], wanted: Collection[str]) -> st
 
     Migrations rebuild a table that way, and the feed has filtered out the rows of the new table.
     """
-    words = [token.group().strip("'\"`[]").lower() for token in lexer.tokens(sql)]
+    words = [token.group().strip("'\"`[]").lower() for token in sqltext.tokens(sql)]
     match [word for word in words if word != ";"]:
         case ["alter", "table", *_, old, "rename", "to", new] if (
             old not in wanted and new in wanted

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from dqlite_py.replica.contract import Session
 from dqlite_py.sql import keys
 from dqlite_py.sqlite import change_log
-from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.guard import schema_token
 from dqlite_py.sqlite.statements import Statements
+from dqlite_py.sqltext import BLANKS, statement_pattern
 
 # An upper bound for what one transaction adds to the idempotency records.
 _RECORDS_BYTES: Final = 4 << 20
-_FLAGS: Final = re.IGNORECASE | re.DOTALL
-_DELETES: Final = re.compile(rf"{BLANK}delete\b", _FLAGS)
-_ADDS_NOTHING: Final = re.compile(
-    rf"{BLANK}(?:drop|vacuum|savepoint|release|rollback"
-    rf"|pragma{BLANK}(?:main\.)?incremental_vacuum)\b",
-    _FLAGS,
+_DELETES: Final = statement_pattern(r"delete\b")
+_ADDS_NOTHING: Final = statement_pattern(
+    r"(?:drop|vacuum|savepoint|release|rollback"
+    rf"|pragma{BLANKS}(?:main\.)?incremental_vacuum)\b"
 )
 _HAS_DELETE_TRIGGER: Final = """SELECT EXISTS(SELECT 1 FROM sqlite_schema
     WHERE type = 'trigger' AND sql LIKE '%delete%')"""

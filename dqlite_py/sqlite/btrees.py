@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from dqlite_py import lexer
-from dqlite_py.sqlite.renewal import quoted
+from dqlite_py import sqltext
+from dqlite_py.sqltext import quoted
 
 Connection: TypeAlias = Any  # of apsw, whose rows have any type
 
@@ -116,7 +116,7 @@ def _fields(connection: Connection, table: SchemaRow) -> dict[int, str]:
         has_affinity = declared and not (is_strict and declared.upper() == "ANY")
         fields[cid] = quoted(declared) if has_affinity else ""
         if default is not None:
-            is_one_token = len(list(lexer.tokens(default))) == 1
+            is_one_token = len(list(sqltext.tokens(default))) == 1
             fields[cid] += f" DEFAULT {default}\n" if is_one_token else f" DEFAULT ({default}\n)"
     return fields
 

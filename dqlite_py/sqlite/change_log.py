@@ -12,7 +12,6 @@ for the key. Of texts that are not UTF-8, or too much, all that is written down 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from operator import itemgetter
@@ -21,9 +20,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import apsw
 import msgpack
 
-from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.connections import without_views
-from dqlite_py.sqlite.renewal import quoted
+from dqlite_py.sqltext import BLANKS, quoted, statement_pattern
 
 KEPT_BYTES: Final = 64 << 20  # unless somebody says otherwise
 KEPT_BYTES_MIN: Final = 1 << 20
@@ -60,11 +58,10 @@ _COLUMNS: Final = """SELECT t.name, t.wr, c.name, c.hidden, c.pk
     AND t.name NOT GLOB '_dqlite_*' ORDER BY t.name, c.cid"""
 _KEY_INDEX: Final = "SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'"
 _SHADOWS: Final = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'shadow'"
-_CREATES: Final = re.compile(rf"{BLANK}create{BLANK}table\b", re.IGNORECASE | re.DOTALL)
-_SWITCH: Final = re.compile(
-    rf"{BLANK}pragma\s+(?:main\s*\.\s*)?"
-    r"change_log\s*(?:=\s*|\(\s*)['\"]?(\w+)['\"]?\s*+\)?[\s;]*",
-    re.IGNORECASE | re.DOTALL,
+_CREATES: Final = statement_pattern(rf"create{BLANKS}table\b")
+_SWITCH: Final = statement_pattern(
+    r"pragma\s+(?:main\s*\.\s*)?"
+    r"change_log\s*(?:=\s*|\(\s*)['\"]?(\w+)['\"]?\s*+\)?[\s;]*"
 )
 _DIGITS_MAX: Final = 16
 _WORDS: Final = {"off": 0, "no": 0, "false": 0, "on": KEPT_BYTES, "yes": KEPT_BYTES}

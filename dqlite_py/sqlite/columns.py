@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from typing import Any, Final
 
 import apsw
 
-BLANK: Final = r"(?>[\s\ufeff]|--[^\n]*\n|/\*.*?\*/)*+"  # before a statement, comments too
-_PRAGMA: Final = re.compile(rf"{BLANK}pragma\b", re.IGNORECASE | re.DOTALL)
+from dqlite_py.sqltext import statement_pattern
+
+_PRAGMA: Final = statement_pattern(r"pragma\b")
 
 
 def described(

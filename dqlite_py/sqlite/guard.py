@@ -14,10 +14,9 @@ from typing import Any, Final
 
 import apsw
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 from dqlite_py.sqlite import functions
 from dqlite_py.sqlite.change_log import ASKS, ChangeLog
-from dqlite_py.sqlite.columns import BLANK
 from dqlite_py.sqlite.connection_limits import ConnectionLimits
 from dqlite_py.sqlite.connection_state import DATA_VERSION, SWITCHES, StateInForce
 from dqlite_py.sqlite.costs import VALUE_BYTES_MAX
@@ -68,13 +67,15 @@ _TEMPORARIES: Final = (
 )
 
 
+# Unlike sqltext.BLANKS, this excludes an unterminated comment.
+_GAP: Final = r"(?>[\s\ufeff]|--[^\n]*\n|/\*.*?\*/)*+"
 _NAME: Final = r"""["'`\[]?({})["'`\]]?"""
 _PRAGMA: Final = re.compile(
-    rf"{BLANK}pragma\b{BLANK}(?:{_NAME.format('?:main')}{BLANK}\.{BLANK})?"
-    rf"{_NAME.format('[a-z_]++')}{BLANK}([=(][^;]*+)?(?>{BLANK};)*+{BLANK}(?:--[^\n]*)?",
+    rf"{_GAP}pragma\b{_GAP}(?:{_NAME.format('?:main')}{_GAP}\.{_GAP})?"
+    rf"{_NAME.format('[a-z_]++')}{_GAP}([=(][^;]*+)?(?>{_GAP};)*+{_GAP}(?:--[^\n]*)?",
     re.IGNORECASE | re.DOTALL,
 )
-_VACUUM: Final = re.compile(rf"{BLANK}vacuum(?:\s+main)?[\s;]*", re.IGNORECASE | re.DOTALL)
+_VACUUM: Final = sqltext.statement_pattern(r"vacuum(?:\s+main)?[\s;]*")
 # Pragmas that only tune: how a member works is for whoever runs it. These tell what holds, as they
 # do where they have an effect; the others say nothing.
 _TELLING: Final = frozenset(
@@ -133,7 +134,7 @@ def without_ours(sql: str) -> str:
     small = sql.lower()  # an expression takes 300 times as long, and keeps all threads waiting
     if not any(name in small for name in _SCHEMAS):
         return sql
-    tokens = [(one.start(), one.group().strip('"`[]').lower()) for one in lexer.tokens(sql)]
+    tokens = [(one.start(), one.group().strip('"`[]').lower()) for one in sqltext.tokens(sql)]
     words = [word for _, word in tokens]
     called = {word for word, following in pairwise(words) if following == "("}
     asked = {word for word in words if word in _SCHEMAS} - called  # a CTE takes no arguments

@@ -13,8 +13,8 @@ import apsw
 from dqlite_py.errors import CorruptFile
 from dqlite_py.sqlite.costs import SchemaCosts, schema_objects
 from dqlite_py.sqlite.guard import Guard
-from dqlite_py.sqlite.renewal import quoted
 from dqlite_py.sqlite.replacement import LOCK_BYTE
+from dqlite_py.sqltext import quoted
 from dqlite_py.vfs.genesis import HEADER_BYTES, page_count_of
 from dqlite_py.vfs.wal import VirtualWal, WalIndex
 

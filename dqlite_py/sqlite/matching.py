@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 from dqlite_py.sqlite.offered import Offered
 
 # Between these an expression is whole: nothing binds a part of it to what stands beside.
@@ -50,7 +50,7 @@ def with_indexes(sql: str, tables: Mapping[str, Offered]) -> str:
     }
     if not indexed or len(sql) > TEXT_CHARS_MAX:
         return sql
-    found = list(lexer.tokens(sql))
+    found = list(sqltext.tokens(sql))
     words = _words(sql)
     # A cast text would be compared with a column in another way than with an expression.
     if "cast" in words or _defines_one(words, indexed):
@@ -83,7 +83,7 @@ def with_indexes(sql: str, tables: Mapping[str, Offered]) -> str:
 
 def _words(sql: str) -> list[str]:
     """Return the tokens, in small letters where SQLite does not tell them apart."""
-    words = (found.group() for found in lexer.tokens(sql))
+    words = (found.group() for found in sqltext.tokens(sql))
     return [word if word.startswith(_QUOTES) else word.lower() for word in words]
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from dqlite_py.sqlite.columns import BLANK
+from dqlite_py.sqltext import statement_pattern
 
 NAMES_MAX: Final = 200  # up to here the quadratic cost is below that of the rewrite
 _CHUNK_VARIABLES: Final = 1000
@@ -32,9 +32,8 @@ _UP_TO_VARIABLE: Final = re.compile(
 )
 _NUMBERED: Final = re.compile(r"\?[0-9]")
 # CREATE TABLE AS would store the rewritten text in the names of its columns.
-_REWRITABLE: Final = re.compile(
-    rf"{BLANK}(?:select|values|with|insert|replace|update|delete|explain)\b",
-    re.IGNORECASE | re.DOTALL,
+_REWRITABLE: Final = statement_pattern(
+    r"(?:select|values|with|insert|replace|update|delete|explain)\b"
 )
 # SQLite names a result column after the text of its expression, including a trailing comment. The
 # comment holds the parameter's number, so that the original text can be restored.

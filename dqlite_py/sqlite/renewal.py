@@ -17,8 +17,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import apsw
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 from dqlite_py.sqlite.connections import SQLITE_VERSION, without_views
+from dqlite_py.sqltext import quoted
 
 Connection: TypeAlias = Any  # of apsw, whose rows have any type
 
@@ -65,11 +66,6 @@ class Doubtful(NamedTuple):
     stored: tuple[tuple[str, str], ...]
 
 
-def quoted(name: str) -> str:
-    """Return a name as it stands in SQL."""
-    return '"' + name.replace('"', '""') + '"'
-
-
 def doubtful(session: Connection) -> list[Doubtful]:
     """Return the indexes that may depend on the version of SQLite."""
     found = []
@@ -77,7 +73,7 @@ def doubtful(session: Connection) -> list[Doubtful]:
         columns = session.execute(_COLUMNS, (table,)).fetchall()
         made = {column.lower() for column, _, hidden in columns if hidden in (2, 3)}
         texts = {column.lower(): _is_text(kind) for column, kind, _ in columns}
-        words = [one.group().strip('"`[]').lower() for one in lexer.tokens(sql or "")]
+        words = [one.group().strip('"`[]').lower() for one in sqltext.tokens(sql or "")]
         uses_generated = not sql or not made.isdisjoint(words)
         if not uses_generated and _is_sure(words[words.index("on") + 2 :], texts):
             continue
@@ -128,7 +124,7 @@ def _term(table_sql: str, column: str) -> str:
     """Return the expression of a generated column, in the text that made its table."""
     depth, begins, is_column = 0, -1, False
     before = ""
-    for token in lexer.tokens(table_sql):
+    for token in sqltext.tokens(table_sql):
         word = token.group()
         if depth == 1 and before in ("(", ","):
             is_column = word.strip('"`[]').lower() == column.lower()

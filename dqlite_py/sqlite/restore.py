@@ -19,7 +19,7 @@ from typing import Final
 
 import apsw
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 from dqlite_py.records import dataclass
 from dqlite_py.sqlite import btrees, renewal
 from dqlite_py.sqlite.btrees import BTree, Connection, SchemaRow
@@ -27,10 +27,10 @@ from dqlite_py.sqlite.costs import schema_text_bytes
 from dqlite_py.sqlite.guard import OURS, Guard
 from dqlite_py.sqlite.integrity import table_problems
 from dqlite_py.sqlite.parameters import deduplicated
-from dqlite_py.sqlite.renewal import quoted
 from dqlite_py.sqlite.scratch_vfs import ScratchFiles, ScratchVFS
 from dqlite_py.sqlite.statements import StatementError
 from dqlite_py.sqlite.supervisor import SUPERVISOR, Deadline, Execution
+from dqlite_py.sqltext import quoted
 from dqlite_py.vfs.genesis import HEADER_BYTES, PAGE_SIZES, page_count_of
 
 BUSY: Final = apsw.SQLITE_BUSY
@@ -305,7 +305,7 @@ def _user_objects(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
 
 
 def _words(sql: str | None) -> list[str]:
-    return deduplicated(token.group().lower() for token in lexer.tokens(sql or ""))
+    return deduplicated(token.group().lower() for token in sqltext.tokens(sql or ""))
 
 
 def _check_fts5_tables(rows: Sequence[SchemaRow]) -> None:
@@ -316,13 +316,13 @@ def _check_fts5_tables(rows: Sequence[SchemaRow]) -> None:
     """
     definitions: dict[str, list[list[str]]] = {}  # of a table, its indexes and its triggers
     for row in rows:
-        definitions.setdefault(lexer.folded(row.table), []).append(_words(row.sql))
+        definitions.setdefault(sqltext.folded(row.table), []).append(_words(row.sql))
     for row in rows:
         words = [] if row.root_page else _words(row.sql)
         if words[1:2] != ["virtual"] or words[words.index("using") + 1].strip("'\"`[]") != "fts5":
             continue
         for suffix, columns in _FTS5_INDEX_TABLES.items():
-            found = definitions.get(lexer.folded(row.name) + suffix, [])
+            found = definitions.get(sqltext.folded(row.name) + suffix, [])
             if [definition[3:] for definition in found] != [_words(columns)]:
                 raise _damaged(f"the shadow table {row.name}{suffix} is missing or altered")
 
@@ -336,7 +336,7 @@ def _check_tables(source: Connection, trees: Sequence[BTree]) -> _Findings:
     for table in (tree.row.name for tree in trees if tree.row.kind == "table"):
         problems = table_problems(source, table)
         if problems is None:
-            findings.unchecked.add(lexer.folded(table))
+            findings.unchecked.add(sqltext.folded(table))
             continue
         indexes = version_dependent.get(table, [])
         for problem in problems:
@@ -346,7 +346,7 @@ def _check_tables(source: Connection, trees: Sequence[BTree]) -> _Findings:
         if problems:
             findings.stale_indexes += indexes
         if len(problems) >= _PROBLEMS_MAX:
-            findings.unchecked.add(lexer.folded(table))
+            findings.unchecked.add(sqltext.folded(table))
     return findings
 
 
@@ -360,12 +360,12 @@ def _check_btrees(source: Connection, trees: Sequence[BTree], unchecked: set[str
     ((problem,),) = source.execute("PRAGMA quick_check(1)").fetchall()
     if problem.startswith(_STRUCTURAL):
         raise _damaged(problem)
-    tables = {lexer.folded(tree.row.name): tree for tree in trees if tree.row.kind == "table"}
+    tables = {sqltext.folded(tree.row.name): tree for tree in trees if tree.row.kind == "table"}
     for tree in trees:
-        table = tables.get(lexer.folded(tree.row.table))
+        table = tables.get(sqltext.folded(tree.row.table))
         if table is None:
             raise _damaged(f"{tree.row.name} belongs to a table that does not exist")
-        must_scan = tree is table or lexer.folded(table.row.name) in unchecked
+        must_scan = tree is table or sqltext.folded(table.row.name) in unchecked
         if must_scan and btrees.has_bad_record(source, tree, table):
             raise _damaged(f"{tree.row.kind} {tree.row.name} has an invalid record")
 
@@ -392,7 +392,7 @@ def _rebuild_unchecked_indexes(
     """
     with _converting():
         for row in _indexes(rows):
-            if lexer.folded(row.table) not in unchecked:
+            if sqltext.folded(row.table) not in unchecked:
                 continue
             try:
                 target.execute(f"REINDEX main.{quoted(row.name)}")

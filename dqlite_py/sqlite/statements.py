@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field
 from functools import partial
@@ -14,7 +13,7 @@ import apsw
 
 from dqlite_py.errors import RequestRefused
 from dqlite_py.records import dataclass
-from dqlite_py.sqlite.columns import BLANK, described, description_of, named, see_schema_for
+from dqlite_py.sqlite.columns import described, description_of, named, see_schema_for
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.connections import without_views
 from dqlite_py.sqlite.excerpts import without_checks
@@ -33,6 +32,7 @@ from dqlite_py.sqlite.nesting import is_compound, is_too_deep, names_any
 from dqlite_py.sqlite.parameters import Positional
 from dqlite_py.sqlite.supervisor import SUPERVISOR, Deadline, Execution, StopReason, roll_back
 from dqlite_py.sqlite.touched import NONE, Tables, Touched
+from dqlite_py.sqltext import statement_pattern
 from dqlite_py.vfs.sums import DamagedPageError
 
 Value: TypeAlias = int | float | str | bytes | None
@@ -51,11 +51,8 @@ INTERRUPTED: Final = apsw.SQLITE_INTERRUPT
 NO_MEMORY: Final = apsw.SQLITE_NOMEM
 ENDED: Final = apsw.SQLITE_ABORT_ROLLBACK
 # Statements that say how many rows they changed.
-_COUNTED: Final = re.compile(
-    rf"{BLANK}(?:insert|update|delete|replace|with)\b",
-    re.IGNORECASE | re.DOTALL,
-)
-_VACUUMS: Final = re.compile(rf"{BLANK}vacuum\b", re.IGNORECASE | re.DOTALL)
+_COUNTED: Final = statement_pattern(r"(?:insert|update|delete|replace|with)\b")
+_VACUUMS: Final = statement_pattern(r"vacuum\b")
 _SEVERAL: Final = "more than one statement: each goes in a string of its own"
 _VACUUM_INTO: Final = (
     "VACUUM INTO would write a file on the server: .backup FILE in 'dqlite-py sql', or backup() of "
@@ -63,8 +60,8 @@ _VACUUM_INTO: Final = (
 )
 _SIZED: Final = (str, bytes)
 _REFUSALS: Final = (apsw.Error, ValueError, KeyError, MemoryError, OverflowError, RecursionError)
-_DROPS: Final = re.compile(rf"{BLANK}drop\s+table\b", re.IGNORECASE | re.DOTALL)
-_DROPS_ANY: Final = re.compile(rf"{BLANK}drop\b", re.IGNORECASE | re.DOTALL)
+_DROPS: Final = statement_pattern(r"drop\s+table\b")
+_DROPS_ANY: Final = statement_pattern(r"drop\b")
 _STATEMENT_TOO_DEEP: Final = "the subqueries of the statement are nested too deeply: split it"
 _SCHEMA_TOO_DEEP: Final = (
     "the views, triggers or generated columns of the schema are nested too deeply: drop some"

@@ -14,6 +14,7 @@ import msgpack
 
 from dqlite_py.http.grpc.service import Call, Code, Refused
 from dqlite_py.pb import sql_pb2
+from dqlite_py.sqltext import quoted
 from dqlite_py.status.site import Parts
 
 QUERY: Final = "/dqlite.v1.SQL/Query"
@@ -59,10 +60,10 @@ class Browser:
 
     async def rows(self, call: Call, asked: Asked) -> Any:
         """Return a page of a table: the rows behind those that were skipped, its first columns."""
-        database, table = asked.get("database", ""), _quoted(asked.get("table", ""))
+        database, table = asked.get("database", ""), quoted(asked.get("table", ""))
         skipped = _count(asked.get("skip", "0"))
         columns, _ = await self._read(call, database, f"SELECT * FROM {table} LIMIT 0")  # noqa: S608
-        shown = ", ".join(_cut(_quoted(name)) for name in columns[:COLUMNS])
+        shown = ", ".join(_cut(quoted(name)) for name in columns[:COLUMNS])
         sql = f"SELECT {shown} FROM {table} LIMIT {PAGE_ROWS + 1} OFFSET {skipped}"  # noqa: S608
         _, rows = await self._read(call, database, sql)
         cells = [[_cell(*row[at : at + 3]) for at in range(0, len(row), 3)] for row in rows]
@@ -169,11 +170,6 @@ def _key(named: str) -> str | bytes:
         return bytes.fromhex(named[1:]) if named.startswith("x") else named[1:]
     except ValueError:
         raise Refused(Code.INVALID_ARGUMENT, "this names no key") from None
-
-
-def _quoted(name: str) -> str:
-    doubled = name.replace('"', '""')
-    return f'"{doubled}"'
 
 
 def _count(text: str) -> int:

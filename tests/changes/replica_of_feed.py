@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Iterable
 from typing import Any
 
-from dqlite_py.client.statements import quoted
+from dqlite_py.sqltext import quoted
 
 
 def apply(copy: sqlite3.Connection, changes: Iterable[dict[str, Any]]) -> None:

@@ -11,7 +11,7 @@ from contextlib import closing
 
 import pytest
 
-from dqlite_py import inserts, lexer
+from dqlite_py import inserts, sqltext
 from dqlite_py.cli.sql_batches import batched
 from dqlite_py.cli.sql_script import whole
 from tests.cli.test_shell import arguments_for, sql
@@ -78,8 +78,8 @@ def test_lines_are_split_where_sqlite_ends_statements(seed: int) -> None:
     for _ in range(1500):
         script = "".join(chance.choices(FRAGMENTS, k=chance.randrange(25)))
         texts = [text for _, text in whole(script.splitlines(keepends=True))]
-        words = [[token.group().strip() for token in lexer.tokens(text)] for text in texts]
-        expected = [lexer.tokens(part) for part in lexer.split(script)]
+        words = [[token.group().strip() for token in sqltext.tokens(text)] for text in texts]
+        expected = [sqltext.tokens(part) for part in sqltext.split(script)]
         assert words == [[token.group().strip() for token in part] for part in expected], script
         assert all(map(sqlite3.complete_statement, texts[:-1])), script
 
@@ -148,7 +148,7 @@ def test_each_character_is_scanned_a_few_times(form: str, monkeypatch: pytest.Mo
             return match
 
     for name in ("BEFORE_SEMICOLON", "_THROUGH_SEMICOLON"):
-        monkeypatch.setattr(lexer, name, Counting(getattr(lexer, name)))
+        monkeypatch.setattr(sqltext, name, Counting(getattr(sqltext, name)))
     lines = FORMS[form](3000)
     assert len(list(batched(whole(lines)))) <= 4, "few round trips"
     assert 0 < scanned <= 2 * sum(map(len, lines))

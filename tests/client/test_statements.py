@@ -4,14 +4,8 @@ import weakref
 
 import pytest
 
-from dqlite_py.client.statements import (
-    KNOWN_CHARACTERS_MAX,
-    is_complete,
-    parameter_names,
-    reads,
-    split,
-    verb,
-)
+from dqlite_py.client.statements import parameter_names, reads
+from dqlite_py.sqltext import KNOWN_CHARACTERS_MAX, is_complete, split, verb
 
 
 @pytest.mark.parametrize(

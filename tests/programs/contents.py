@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dqlite_py.client.statements import quoted
+from dqlite_py.sqltext import quoted
 
 SCHEMA = """SELECT type, name, tbl_name, sql FROM sqlite_schema
     WHERE name NOT GLOB 'sqlite_*' AND tbl_name NOT GLOB '_dqlite_*' ORDER BY name"""

@@ -8,7 +8,7 @@ import struct
 from contextlib import closing
 from pathlib import Path
 
-from dqlite_py.client.statements import quoted
+from dqlite_py.sqltext import quoted
 
 WORDS = ("apple", "Banana", "cherry", "Āb", "\uff5e", "\U0001f34c", "nul\0inside", "", "zebra ")
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py import lexer
+from dqlite_py import sqltext
 from dqlite_py.api.rqlite_answer import NOT_RUN
 from jepsen.nodes import released
 from tests.kit.processes import Cluster
@@ -252,7 +252,7 @@ def test_statements_end_where_sqlite_ends_them(seed: int) -> None:
             continue  # sqlite3_complete() accepts some prefixes that SQLite's parser does not
         ends = (at + 1 for at, character in enumerate(text) if character == ";")
         expected = next((end for end in ends if _ends_at(text, end)), None)
-        assert lexer.statement_end(text) == expected, text
+        assert sqltext.statement_end(text) == expected, text
 
 
 def _ends_at(text: str, end: int) -> bool:

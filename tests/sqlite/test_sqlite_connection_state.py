@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.client import statements
+from dqlite_py import sqltext
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.statements import Result, StatementError, Statements
@@ -138,7 +138,7 @@ def test_a_statement_and_its_triggers_each_find_their_own_changes(
         for one in (many, asks, asks):
             file.execute(one)
         expected = [file.execute(one).fetchall() for one in queries]
-    attempt(database, *statements.split(ASKING))
+    attempt(database, *sqltext.split(ASKING))
     first = attempt(database, many, state=ConnectionState(total_changes=before))[0]
     attempt(database, "INSERT INTO parent VALUES(20), (21), (22), (23)")  # somebody else
     state = ConnectionState(changes=first.changes, total_changes=before + first.total_changes)

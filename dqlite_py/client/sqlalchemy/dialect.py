@@ -12,7 +12,7 @@ import dqlite_py.client
 from dqlite_py.client import Connection
 from dqlite_py.client.exceptions import Error, is_denied
 from dqlite_py.client.settings import ISOLATION_LEVELS
-from dqlite_py.client.statements import verb
+from dqlite_py.sqltext import verb
 
 CONSISTENCY_OPTION = "dqlite_consistency"
 AUTOCOMMIT = "AUTOCOMMIT"

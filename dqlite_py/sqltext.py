@@ -1,0 +1,176 @@
+"""The tokens of SQL, for those who need a word of a statement and leave its grammar to SQLite."""
+
+from __future__ import annotations
+
+import re
+import string
+from collections.abc import Callable, Iterator
+from functools import lru_cache, wraps
+from typing import TypeVar
+
+# Comments, strings, quoted names, words, blanks, and every other character alone.
+TOKEN = re.compile(
+    r"""--[^\n]*|/\*.*?(?:\*/|\Z)"""
+    r"""|'[^']*(?:''[^']*)*(?:'|\Z)|"[^"]*(?:""[^"]*)*(?:"|\Z)|`[^`]*(?:``[^`]*)*(?:`|\Z)"""
+    r"""|\[[^\]]*(?:\]|\Z)|\w+|\s+|.""",
+    re.DOTALL,
+)
+# A group under a possessive quantifier must be atomic: before Python 3.11.5, an iteration that
+# fails halfway otherwise keeps the characters that it consumed.
+BLANK = r"(?>[\s\ufeff]++|--[^\n]*+|/\*.*?(?:\*/|\Z))"
+BLANKS = f"{BLANK}*+"
+# Everything before the next semicolon that is outside of comments and quotes, or before a quote or
+# comment that is not closed.
+BEFORE_SEMICOLON = re.compile(
+    r"""(?>[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]"""
+    r"""|--[^\n]*+|/\*.*?\*/|/(?!\*)|-)*+""",
+    re.DOTALL,
+)
+_THROUGH_SEMICOLON = re.compile(f"{BEFORE_SEMICOLON.pattern};", re.DOTALL)
+TRIGGER = re.compile(
+    rf"{BLANKS}(?:explain{BLANK}++(?:query{BLANK}++plan{BLANK}++)?)?"
+    rf"create{BLANK}++(?:temp(?:orary)?{BLANK}++)?trigger\b",
+    re.DOTALL | re.IGNORECASE,
+)
+TRIGGER_END = re.compile(rf"{BLANKS}end{BLANKS};", re.DOTALL | re.IGNORECASE)
+_EMPTY = re.compile(rf"{BLANKS};?", re.DOTALL)
+_ASCII_LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
+QUOTED_OR_COMMENT = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?|--[^\n]*+|/\*.*?(?:\*/|\Z)"""
+_PLAIN_VERB = re.compile(r"\s*+(?!with\b|rollback\b)(\w+)", re.IGNORECASE)
+READS = {"SELECT", "VALUES", "EXPLAIN"}
+AFTER_WITH = READS | {"INSERT", "REPLACE", "UPDATE", "DELETE"}
+_ON = {"1", "on", "yes", "true"}
+# Everything up to the next parenthesis, except for pairs that contain no other.
+_FLAT = rf"""[^()'"`\[/-]++|{QUOTED_OR_COMMENT}|[/-]"""
+_UNTIL_PARENTHESIS = re.compile(rf"(?>{_FLAT}|\((?>{_FLAT})*+\))*+", re.DOTALL)
+
+T = TypeVar("T")
+KNOWN_MAX = 256
+KNOWN_CHARACTERS_MAX = 4096  # of one text: a dump has rows of megabytes
+
+
+def statement_pattern(pattern: str) -> re.Pattern[str]:
+    """Compile a case-insensitive pattern that skips the blanks and comments before a statement."""
+    return re.compile(f"{BLANKS}(?:{pattern})", re.IGNORECASE | re.DOTALL)
+
+
+def folded(name: str) -> str:
+    """Return the form in which SQLite compares names: it ignores the case of ASCII letters only."""
+    return name.translate(_ASCII_LOWER)
+
+
+def tokens(sql: str) -> Iterator[re.Match[str]]:
+    """Yield the tokens of ``sql`` without blanks and comments."""
+    for found in TOKEN.finditer(sql):
+        if not is_blank(found.group()):
+            yield found
+
+
+def is_blank(token: str) -> bool:
+    """Tell whether a token is white space or a comment; to SQLite a byte order mark is, too."""
+    return token.isspace() or token.startswith(("--", "/*", "\ufeff"))
+
+
+def statement_end(text: str, start: int = 0) -> int | None:
+    """Return the offset after the semicolon that ends the statement at ``start``.
+
+    Returns None if the statement is incomplete. Semicolons in a trigger's body belong to the
+    trigger, as in sqlite3_complete().
+    """
+    part = _THROUGH_SEMICOLON.match(text, start)
+    if part is not None and TRIGGER.match(text, start):
+        while part is not None and not TRIGGER_END.match(text, part.start()):
+            part = _THROUGH_SEMICOLON.match(text, part.end())
+    return None if part is None else part.end()
+
+
+def is_empty(sql: str) -> bool:
+    """Return whether ``sql`` has only white space and comments, and perhaps a final semicolon."""
+    return _EMPTY.fullmatch(sql) is not None
+
+
+def split(script: str) -> Iterator[str]:
+    """Yield each statement of ``script`` with its semicolon; the last may lack it."""
+    start = 0
+    while start < len(script):
+        end = statement_end(script, start) or len(script)
+        if not is_empty(statement := script[start:end]):
+            yield statement.strip()
+        start = end
+
+
+def quoted(name: str) -> str:
+    """Return a name as it stands in SQL."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def is_complete(text: str) -> bool:
+    """Tell whether ``text`` ends with a whole statement, so that a shell can send it."""
+    statements = list(split(text))
+    return not statements or statement_end(statements[-1]) is not None
+
+
+def remembered(tell: Callable[[str], T]) -> Callable[[str], T]:
+    """Keep what ``tell`` returns for the latest texts that are not long."""
+    known = lru_cache(KNOWN_MAX)(tell)
+
+    @wraps(tell)
+    def told(sql: str) -> T:
+        return known(sql) if len(sql) <= KNOWN_CHARACTERS_MAX else tell(sql)
+
+    return told
+
+
+def token_texts(sql: str) -> Iterator[str]:
+    """Return the tokens of ``sql`` without blanks and comments."""
+    return (found.group() for found in tokens(sql))
+
+
+@remembered
+def verb(sql: str) -> str:
+    """Return the word that says what the statement does, in capitals; empty if there is none.
+
+    After WITH it is that of the main statement. ROLLBACK TO is one word: it ends no transaction.
+    """
+    if plain := _PLAIN_VERB.match(sql):
+        return plain[1].upper()
+    words = token_texts(sql)
+    first = next((word for word in words if word != ";"), "").upper()
+    if first == "WITH":
+        return next((word for word in _outer_words(sql) if word in AFTER_WITH), first)
+    if first == "ROLLBACK" and "TO" in map(str.upper, words):
+        return "ROLLBACK TO"
+    return first
+
+
+def _outer_words(sql: str) -> Iterator[str]:
+    """Yield the tokens outside of parentheses in capitals, without tokenizing what is inside."""
+    position = depth = 0
+    while token := TOKEN.match(sql, position):
+        word, position = token.group(), token.end()
+        depth += {"(": 1, ")": -1}.get(word, 0)
+        if depth == 0:
+            yield word.upper()
+        elif skipped := _UNTIL_PARENTHESIS.match(sql, position):
+            position = skipped.end()
+
+
+def first_word(sql: str) -> str:
+    """Return the first word of a statement in capitals."""
+    first = next(tokens(sql), None)
+    return "" if first is None else first.group().upper()
+
+
+def is_on(value: str) -> bool:
+    """Tell whether a pragma's value, in small letters, switches it on."""
+    return value in _ON or (value.isdecimal() and int(value) != 0)
+
+
+@remembered
+def parted(sql: str) -> tuple[str, str | None]:
+    """Return a pragma's name in small letters, and its value if it has one."""
+    words = [word.lower() for word in token_texts(sql) if word != ";"][1:]
+    if words[1:2] == ["."]:  # a schema
+        del words[:2]
+    value = words[2].strip("'\"") if len(words) > 2 else None
+    return (words[0] if words else ""), value
