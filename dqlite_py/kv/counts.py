@@ -72,7 +72,7 @@ class Sizes:
             return None
         for at, sign in ((before, -1), (bound, 1)) if before != bound else ():
             found = store.measure(
-                *(view.session, key, range_end, at), with_value=with_value, changed=changed
+                view.session, key, range_end, at, with_value=with_value, changed=changed
             )
             keys += sign * found.keys
             size_bytes += sign * found.size_bytes

@@ -215,9 +215,7 @@ def _begin(view: View, revision: int, compact_revision: int) -> _Progress:
     ):
         keep_bound = store.bound(compact_revision)
     checksum = google_crc32c.value(_SEED)
-    return _Progress(
-        *(revision, compact_revision, keep_bound, 0, checksum, view.revision, checksum)
-    )
+    return _Progress(revision, compact_revision, keep_bound, 0, checksum, view.revision, checksum)
 
 
 def _thinned_out(view: View, revision: int, now: _Progress) -> _Progress:
@@ -297,11 +295,9 @@ def _changes(
     if is_old and superseded is None:
         rows = view.session.execute(_OLD, (first_id, end, progress.keep_bound, limit))
         return _one_by_one(rows, end, limit, frozenset())
+    most_bytes, skipped = _TIMES_USUAL * _TOGETHER_BYTES // limit, superseded if is_old else None
     found = plain_rows.changes(
-        *(view.session, first_id, end),
-        limit=limit,
-        most_bytes=_TIMES_USUAL * _TOGETHER_BYTES // limit,
-        superseded=superseded if is_old else None,
+        view.session, first_id, end, limit=limit, most_bytes=most_bytes, superseded=skipped
     )
     if found is not None:
         return (found,)

@@ -59,12 +59,10 @@ def _pair(mod_revision: str) -> str:
     For most rows the value comes last, because what is joined to it copies it.
     """
     size = "length(row.value)"
-    head = "||".join(
-        (
-            *("x'0a'", _last("length(row.key)"), "row.key"),
-            *("x'10'", _varint("row.create_revision"), "x'18'", mod_revision),
-            *("x'20'", _varint("row.version")),
-        )
+    head = (
+        f"x'0a'||{_last('length(row.key)')}||row.key"
+        f"||x'10'||{_varint('row.create_revision')}||x'18'||{mod_revision}"
+        f"||x'20'||{_varint('row.version')}"
     )
     value = f"x'2a'||{_last(size)}||row.value"
     return (
@@ -184,15 +182,11 @@ def changes(
         left_out = json.dumps(superseded[at : at + limit])  # among so many rows are no more
     behind = store.first(session, _NEXT, (first_id, block_end, limit))
     next_id = behind[0] if behind else block_end
-    ((rows, are_plain, data),) = session.execute(
-        _CHANGES,
-        (
-            *(_LAST, _LOW, min(most_bytes, MOST_BYTES), _two_bytes()),
-            (block * _BLOCK >> 16).to_bytes(6, "big"),
-            *((_LOW, varint(block)) if block else (_LAST, b"")),
-            *(first_id, next_id, left_out),
-        ),
-    )
+    shared = _LAST, _LOW, min(most_bytes, MOST_BYTES), _two_bytes()
+    high_bytes = (block * _BLOCK >> 16).to_bytes(6, "big")
+    digits, high_varint = (_LOW, varint(block)) if block else (_LAST, b"")
+    bindings = (*shared, high_bytes, digits, high_varint, first_id, next_id, left_out)
+    ((rows, are_plain, data),) = session.execute(_CHANGES, bindings)
     if not rows:  # no revision of this block is there: compaction leaves long gaps
         found = store.first(session, _NEXT, (block_end, end_id, 0))
         return Changes(0, b"", found[0] if found else end_id)

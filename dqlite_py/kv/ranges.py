@@ -344,14 +344,13 @@ def _read_on(
     """Read from a place on, to the end or until a row passes one of the bounds."""
     limit = min(request.limit, _LIMIT_MAX) if request.limit > 0 else _LIMIT_MAX
     end = min(limit, place.sent + most_rows)
-    rows, last, sent = Encoder(), b"", place.sent
-    if request.range_end and not request.keys_only:
+    rows, last, sent, with_value = Encoder(), b"", place.sent, not request.keys_only
+    if request.range_end and with_value:
         last, sent = _take_plain(request.range_end, place, view, end, most_bytes, rows)
+    start, bound = last + b"\0" if last else place.start, store.bound(place.revision)
+    wanted = end - sent + 1  # the extra row shows whether more follow
     for row in store.select(
-        *(view.session, last + b"\0" if last else place.start, request.range_end),
-        store.bound(place.revision),
-        limit=end - sent + 1,  # the one more shows whether others follow
-        with_value=not request.keys_only,
+        view.session, start, request.range_end, bound, limit=wanted, with_value=with_value
     ):
         if sent == limit:
             rows.finish()
@@ -372,14 +371,13 @@ def _take_plain(
 ) -> tuple[bytes, int]:
     """Add the next rows while they are plain; return the last key, and how many are sent then."""
     last, sent, wanted, start = b"", place.sent, FEW_TOGETHER, place.start
-    together = MANY_TOGETHER
+    together, bound = MANY_TOGETHER, store.bound(place.revision)
     while sent < end and wanted >= min(FEW_TOGETHER, end - sent):
         wanted = min(wanted, end - sent)
         room_bytes = min(most_bytes - rows.size_bytes, CHUNK_BYTES)
+        row_bytes = room_bytes // wanted - ROW_BYTES
         found = plain_rows.encode(
-            *(view.session, start, range_end, store.bound(place.revision)),
-            limit=wanted,
-            most_bytes=room_bytes // wanted - ROW_BYTES,
+            view.session, start, range_end, bound, limit=wanted, most_bytes=row_bytes
         )
         if found is None and wanted > FEW_TOGETHER:  # one among them is not, or too large
             together = wanted = max(FEW_TOGETHER, wanted // FEWER)
@@ -420,10 +418,9 @@ def measure(request: rpc_pb2.RangeRequest, place: Place, view: View) -> Measured
     _check_rows(view, place.revision)
     left = request.limit - place.sent if request.limit > 0 else MEASURED_ROWS
     limit = min(left, MEASURED_ROWS)
+    bound, with_value = store.bound(place.revision), not request.keys_only
     found = store.measure(
-        *(view.session, place.start, request.range_end, store.bound(place.revision)),
-        limit=limit,
-        with_value=not request.keys_only,
+        view.session, place.start, request.range_end, bound, limit=limit, with_value=with_value
     )
     sent = place.sent + found.keys
     done = found.keys < limit or sent == request.limit

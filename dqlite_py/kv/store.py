@@ -459,13 +459,9 @@ class Changes:
         self, session: Session, request: rpc_pb2.DeleteRangeRequest
     ) -> rpc_pb2.DeleteRangeResponse:
         """Delete an interval in key order; only the header's revision is set."""
-        rows = list(
-            select(
-                *(session, request.key, request.range_end, EVERYTHING),
-                limit=SUB_LIMIT + 1,  # one too many is refused, not left out
-                with_value=request.prev_kv,
-            )
-        )
+        key, end = request.key, request.range_end
+        limit = SUB_LIMIT + 1  # one row too many makes the request fail instead of being skipped
+        rows = list(select(session, key, end, EVERYTHING, limit=limit, with_value=request.prev_kv))
         self.operations.append(DELETE)
         self._delete(session, rows)
         response = rpc_pb2.DeleteRangeResponse(deleted=len(rows))
