@@ -9,6 +9,7 @@ from typing import Final
 from urllib.parse import parse_qsl
 
 from dqlite_py.config import nearest
+from dqlite_py.config.parsing import unsigned_duration_s
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.records import dataclass
@@ -41,9 +42,6 @@ PLAIN: Final = frozenset(
     )
 )
 OFF: Final = frozenset({"false", "0", "off", "no"})
-_SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
-_PART: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")
-_DURATION: Final = re.compile(rf"(?:{_PART.pattern})+")
 _MOST_MS: Final = (1 << 32) - 1
 
 
@@ -138,10 +136,7 @@ def _check_values(said: Mapping[str, str]) -> None:
 
 def _ms(said: Mapping[str, str], name: str) -> int:
     """Return a duration as Go writes them, such as 1m30s; 0 if it is not said."""
-    text = said.get(name)
-    if text is None or text == "0":
-        return 0
-    if not _DURATION.fullmatch(text):
+    seconds = unsigned_duration_s(said.get(name, "0"))
+    if seconds is None:
         raise Refused(Code.INVALID_ARGUMENT, f"{name} is a duration, such as 500ms or 1m30s")
-    seconds = sum(float(number) * _SECONDS[unit] for number, unit in _PART.findall(text))
     return max(1, round(min(seconds * 1000, _MOST_MS))) if seconds else 0

@@ -215,7 +215,7 @@ _UNITS_S = {
     "m": 60.0,
     "h": 3600.0,
 }
-_PIECE = re.compile(r"(\d+\.?\d*|\.\d+)(ns|us|\u00b5s|\u03bcs|ms|s|m|h)")
+_PIECE = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|\u00b5s|\u03bcs|ms|s|m|h)")
 
 
 def seconds(text: str) -> float | None:
@@ -224,16 +224,19 @@ def seconds(text: str) -> float | None:
     One of more than LONGEST_S is none.
     """
     sign, rest = (-1.0, text[1:]) if text.startswith("-") else (1.0, text.removeprefix("+"))
-    if rest == "0":
+    total_s = unsigned_duration_s(rest)
+    return sign * total_s if total_s is not None and total_s < LONGEST_S else None
+
+
+def unsigned_duration_s(text: str) -> float | None:
+    """Parse a Go duration that has no sign, with no upper limit. Return None if it is invalid."""
+    if text == "0":
         return 0.0
     total_s, position = 0.0, 0
-    while position < len(rest):
-        piece = _PIECE.match(rest, position)
-        if piece is None:
-            return None
+    while piece := _PIECE.match(text, position):
         total_s += float(piece[1]) * _UNITS_S[piece[2]]
         position = piece.end()
-    return sign * total_s if rest and total_s < LONGEST_S else None
+    return total_s if text and position == len(text) else None
 
 
 # crontab(5) has these words for them, and @reboot, which is no time.
