@@ -7,9 +7,8 @@ from typing import Final
 
 import msgpack
 
-from dqlite_py.api.routes import STALLED_S, AsCaller, Call, Send
+from dqlite_py.api.routes import AsCaller, Call, Send, send_with_timeout
 from dqlite_py.api.status import status_of
-from dqlite_py.errors import NotRead
 from dqlite_py.http.grpc.service import Refused
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.feed import SILENT_S, Event, Feeds, Follower, NotKept
@@ -52,7 +51,7 @@ class FeedCall:
         events = await self._as_caller(call, follower.read) or [follower.here()]
         while True:
             for event in events:
-                await _send(event, send)
+                await send_with_timeout(send, _response(event))
             left_s = end_s - now_s()
             if left_s <= 0 or not replica.leader_id:
                 return
@@ -60,11 +59,6 @@ class FeedCall:
                 events = await self._as_caller(call, follower.read)
 
 
-async def _send(event: Event, send: Send) -> None:
+def _response(event: Event) -> pb.ChangesResponse:
     packed = b"" if event.changes is None else msgpack.packb(event.changes)
-    response = pb.ChangesResponse(position=event.position, packed_changes=packed, more=event.more)
-    try:
-        async with asyncio.timeout(STALLED_S):
-            await send(response)
-    except TimeoutError:
-        raise NotRead from None
+    return pb.ChangesResponse(position=event.position, packed_changes=packed, more=event.more)

@@ -5,13 +5,12 @@ And what of the status etcd has no fields for.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, Protocol
 
 from dqlite_py.api import backup_health
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Access, Call, Route, Send, always, route
+from dqlite_py.api.routes import Access, Call, Route, Send, always, route, send_with_timeout
 from dqlite_py.api.status import STATUS
 from dqlite_py.auth.state import ANONYMOUS, Caller
 from dqlite_py.backup.health import BackupHealth
@@ -19,7 +18,6 @@ from dqlite_py.errors import (
     BadLeaderTransferee,
     NoLeader,
     NotLeader,
-    NotRead,
     RequestTimeout,
     TransferTimeout,
 )
@@ -30,7 +28,6 @@ from dqlite_py.system.tls.dates import Dated
 from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION, STORAGE_VERSION
 
 SNAPSHOT_BLOB_BYTES = 32 * 1024  # etcd behaviour
-SNAPSHOT_STALLED_S = 60.0  # that a client may take for a piece: few snapshots exist at a time
 
 
 class MaintenanceService(Protocol):
@@ -171,11 +168,8 @@ class _MaintenanceCalls:
                 for at in range(0, len(chunk), SNAPSHOT_BLOB_BYTES):
                     blob = chunk[at : at + SNAPSHOT_BLOB_BYTES]
                     remaining -= len(blob)
-                    async with asyncio.timeout(SNAPSHOT_STALLED_S):
-                        await send(_piece(remaining, blob))
+                    await send_with_timeout(send, _piece(remaining, blob))
             await send(_piece(0, copy.sha256))
-        except TimeoutError:
-            raise NotRead from None
         finally:
             copy.close()
 

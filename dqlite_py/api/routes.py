@@ -6,6 +6,7 @@ server can be replaced without touching them.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from enum import Enum
 from typing import Any, Final, Protocol
@@ -15,11 +16,11 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from dqlite_py.auth.state import Caller
+from dqlite_py.errors import NotRead
 from dqlite_py.http.grpc.service import AtOnce, Call, Kind, Method, Send, each
 from dqlite_py.records import dataclass
 
 __all__ = [
-    "STALLED_S",
     "Access",
     "AsCaller",
     "AtOnce",
@@ -30,10 +31,11 @@ __all__ = [
     "always",
     "each",
     "route",
+    "send_with_timeout",
     "table",
 ]
 
-STALLED_S: Final = 60.0  # how long a client may leave a message of a stream unread
+STALL_TIMEOUT_S: Final = 60.0  # how long a client may leave a message of a stream unread
 
 
 class AsCaller(Protocol):
@@ -106,6 +108,18 @@ def route(
         access=access,
         learner_serves=learner_serves,
     )
+
+
+async def send_with_timeout(send: Send, message: Message) -> None:
+    """Send one message of a stream; raise NotRead if the client stalls for ``STALL_TIMEOUT_S``.
+
+    Handlers use this while they hold a scarce resource, such as a copy of a database.
+    """
+    try:
+        async with asyncio.timeout(STALL_TIMEOUT_S):
+            await send(message)
+    except TimeoutError:
+        raise NotRead from None
 
 
 def table(routes: Iterable[Route]) -> dict[str, Route]:

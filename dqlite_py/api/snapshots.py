@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import aclosing
 from typing import Final
 
-from dqlite_py.api.routes import Access, Call, Route, Send, always, route
+from dqlite_py.api.routes import Access, Call, Route, Send, always, route, send_with_timeout
 from dqlite_py.backup.saving import Saver
-from dqlite_py.errors import NotRead
 from dqlite_py.pb import admin_pb2 as pb
 
 PIECE_BYTES: Final = 256 << 10
-STALLED_S: Final = 60.0  # that a client may take for a piece: few copies exist at a time
 
 
 def routes(saver: Saver, member_name: str) -> list[Route]:
@@ -23,10 +20,7 @@ def routes(saver: Saver, member_name: str) -> list[Route]:
         async with aclosing(saver.pieces()) as pieces:
             async for piece in pieces:
                 for at in range(0, len(piece), PIECE_BYTES):
-                    try:
-                        async with asyncio.timeout(STALLED_S):
-                            await send(pb.SnapshotResponse(data=piece[at : at + PIECE_BYTES]))
-                    except TimeoutError:
-                        raise NotRead from None
+                    data = piece[at : at + PIECE_BYTES]
+                    await send_with_timeout(send, pb.SnapshotResponse(data=data))
 
     return [route("/dqlite.v1.Admin/Snapshot", snapshot, Access.ROOT_HERE, learner_serves=always)]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -12,7 +11,6 @@ from typing import Any, Final
 from dqlite_py.api.audit import audited, event_of
 from dqlite_py.api.feed import FeedCall
 from dqlite_py.api.routes import (
-    STALLED_S,
     Access,
     AsCaller,
     Call,
@@ -20,12 +18,13 @@ from dqlite_py.api.routes import (
     Send,
     always,
     route,
+    send_with_timeout,
     table,
 )
 from dqlite_py.auth.grants import until_revoked
 from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
-from dqlite_py.errors import NotRead, OutcomeUnknown
+from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.access import may_read, require_query, require_read, require_write
@@ -85,10 +84,7 @@ class _SqlCalls:
             found = await self._service.query(request, caller)
             try:
                 async for piece in found.pieces():
-                    async with asyncio.timeout(STALLED_S):
-                        await send(piece)
-            except TimeoutError:
-                raise NotRead from None
+                    await send_with_timeout(send, piece)
             finally:
                 found.close()
 
@@ -138,10 +134,7 @@ class _SqlCalls:
                     data = chunk[at : at + PIECE_BYTES]
                     left_bytes -= len(data)
                     sha256 = b"" if left_bytes else copy.sha256
-                    async with asyncio.timeout(STALLED_S):
-                        await send(pb.BackupResponse(data=data, sha256=sha256))
-        except TimeoutError:
-            raise NotRead from None
+                    await send_with_timeout(send, pb.BackupResponse(data=data, sha256=sha256))
         finally:
             copy.close()
 
