@@ -27,7 +27,8 @@ from dqlite_py.metrics.registry import CONTENT_TYPE, Metrics
 from dqlite_py.replica.replica import Replica
 from dqlite_py.server.services import Services
 from dqlite_py.server.tls import Security
-from dqlite_py.status.site import Parts, StatusSite
+from dqlite_py.status.contract import Parts
+from dqlite_py.status.site import StatusSite
 
 log = logging.getLogger(__name__)
 

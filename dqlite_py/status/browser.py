@@ -15,7 +15,7 @@ import msgpack
 from dqlite_py.http.grpc.service import Call, Code, Refused
 from dqlite_py.pb import sql_pb2
 from dqlite_py.sqltext import quoted
-from dqlite_py.status.site import Parts
+from dqlite_py.status.contract import Parts
 
 QUERY: Final = "/dqlite.v1.SQL/Query"
 LIST: Final = "/dqlite.v1.SQL/ListDatabases"

@@ -23,7 +23,7 @@ from dqlite_py.errors import InvalidSetting, TooManyRequests
 from dqlite_py.http.grpc.service import Call, Code, Refused
 from dqlite_py.http.web import WebRequest
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.status.site import Parts
+from dqlite_py.status.contract import Parts
 from dqlite_py.system.audit import Outcome
 
 AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"

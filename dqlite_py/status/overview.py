@@ -17,11 +17,11 @@ from dqlite_py.api.cluster import member_message
 from dqlite_py.errors import DqliteError, PeerFailed, PeerUnreachable
 from dqlite_py.replica.replica import Replica
 from dqlite_py.status import report
+from dqlite_py.status.contract import REPORT
 from dqlite_py.status.figures import Cluster
 from dqlite_py.status.findings import Sight, Silence, addresses, findings, name_of
 from dqlite_py.status.report import Report
 from dqlite_py.status.samples import INTERVAL_S
-from dqlite_py.status.site import REPORT
 from dqlite_py.status.wording import UNREACHED
 
 PATIENCE_S: Final = 2.0  # with a member that does not answer

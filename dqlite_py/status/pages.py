@@ -15,9 +15,9 @@ from dqlite_py.api.web_callers import WebCallers
 from dqlite_py.http.grpc.service import Refused
 from dqlite_py.http.web import WebRequest, WebResponse
 from dqlite_py.status.browser import Browser
+from dqlite_py.status.contract import ALIAS, BELOW, PAGE, Parts
 from dqlite_py.status.logins import Logins
 from dqlite_py.status.overview import Overview
-from dqlite_py.status.site import ALIAS, BELOW, PAGE, Parts
 
 TYPES: Final = {
     "html": "text/html; charset=utf-8",

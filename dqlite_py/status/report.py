@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import Final
 
 import msgpack
 
@@ -12,10 +12,9 @@ from dqlite_py.http.grpc.service import Call
 from dqlite_py.metrics.registry import Metrics
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.records import dataclass
+from dqlite_py.status.contract import Handlers
 from dqlite_py.status.findings import Answer
 from dqlite_py.status.samples import SERIES, Samples
-
-Handlers = Mapping[str, Callable[[Any, Call], Awaitable[Any]]]
 
 # What is told of the present only.
 MORE: Final[Mapping[str, str]] = {

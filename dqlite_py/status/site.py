@@ -6,32 +6,22 @@ A server loads this at its start, and all that draws only when somebody looks.
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from dqlite_py.api.calls import Calls
 from dqlite_py.api.routes import Access, Call, Route, always, route
 from dqlite_py.api.web import PathHandler
 from dqlite_py.api.web_callers import WebCallers
 from dqlite_py.auth.service import AuthService
 from dqlite_py.cluster.tokens import Token
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.metrics.registry import Metrics
 from dqlite_py.pb.admin_pb2 import OverviewRequest, OverviewResponse
-from dqlite_py.records import dataclass
 from dqlite_py.replica.replica import Replica
+from dqlite_py.status.contract import ALIAS, BELOW, PAGE, REPORT, Parts
 from dqlite_py.status.samples import Samples
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from dqlite_py.status.overview import Overview
     from dqlite_py.status.pages import StatusPages
-    from dqlite_py.status.report import Handlers
-
-PAGE: Final = "/"
-ALIAS: Final = "/status"
-BELOW: Final = "/status/"
-REPORT: Final = "status.report"  # among the calls that members make of each other
 
 
 def overview_route(replica: Replica) -> Route:
@@ -47,17 +37,6 @@ def overview_route(replica: Replica) -> Route:
         return OverviewResponse(json=json.dumps(await overviews[detailed].look()))
 
     return route("/dqlite.v1.Admin/Overview", overview, Access.USER_HERE, learner_serves=always)
-
-
-@dataclass(frozen=True, slots=True)
-class Parts:
-    """What the page is made of."""
-
-    replica: Replica
-    metrics: Metrics
-    own: Handlers  # the calls of this server, unguarded
-    routes: Mapping[str, Route]  # the same as clients make them
-    calls: Calls
 
 
 class StatusSite(PathHandler):

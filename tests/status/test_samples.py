@@ -75,7 +75,7 @@ def test_a_server_loads_what_few_servers_need_only_when_it_is_asked_for() -> Non
     )
     loaded = set(run([sys.executable, "-c", script]).stdout.split())
     ours = {name for name in loaded if name.startswith("dqlite_py.status.")}
-    assert ours == {"dqlite_py.status.samples", "dqlite_py.status.site"}
+    assert ours == {f"dqlite_py.status.{name}" for name in ("contract", "samples", "site")}
     # Megabytes of each server, and a tenth of its start.
     packing = {"zipfile", "shutil", "tempfile", "lzma", "pathlib"}
     others = {"click", "decimal", "difflib", "google.protobuf.json_format", "cryptography", "grpc"}
