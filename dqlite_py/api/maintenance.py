@@ -1,19 +1,14 @@
-"""etcdserverpb.Maintenance: status, hashes, alarms, leadership, upkeep of the database.
-
-And what of the status etcd has no fields for.
-"""
+"""etcdserverpb.Maintenance: status, hashes, alarms, leadership, upkeep of the database."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection
 from typing import Final, Protocol
 
-from dqlite_py.api import backup_health
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Access, Call, Route, Send, always, route, send_with_timeout
 from dqlite_py.api.status import STATUS
 from dqlite_py.auth.state import ANONYMOUS, Caller
-from dqlite_py.backup.health import BackupHealth
 from dqlite_py.errors import (
     BadLeaderTransferee,
     NoLeader,
@@ -21,11 +16,9 @@ from dqlite_py.errors import (
     RequestTimeout,
     TransferTimeout,
 )
-from dqlite_py.pb import admin_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.replica import Replica
-from dqlite_py.system.tls.dates import Dated
-from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION, STORAGE_VERSION
+from dqlite_py.version import SERVER_VERSION, STORAGE_VERSION
 
 SNAPSHOT_BLOB_BYTES = 32 * 1024  # etcd behaviour
 
@@ -186,12 +179,8 @@ def routes(
     headers: HeaderFiller,
     *,
     quota_bytes: int,
-    dated: Callable[[], Iterable[Dated]] = tuple,
-    backups: BackupHealth | None = None,
 ) -> list[Route]:
     """Return the routes of the Maintenance service; ``quota_bytes`` is shown in Status.
-
-    ``dated`` returns the certificates that this server uses; ``backups`` is read at each call.
 
     MoveLeader raises NotLeader unless this member leads, TransferTimeout when nobody took over.
     """
@@ -199,7 +188,6 @@ def routes(
     path = "/etcdserverpb.Maintenance/"
     return [
         route(path + "Status", calls.status, Access.USER, learner_serves=always),
-        _describe(replica, dated, backups or BackupHealth()),
         route(path + "HashKV", calls.hash_kv, Access.ROOT_HERE),
         route(path + "Alarm", calls.alarm, _alarm_access),
         route(path + "MoveLeader", calls.move_leader, Access.ROOT),
@@ -222,69 +210,3 @@ def _problems(leader_id: int, alarms: Collection[tuple[int, int]]) -> list[str]:
 def _alarm_access(request: rpc.AlarmRequest) -> Access:
     """Alarms may be looked at by any user, raised and cleared by root (etcd behaviour)."""
     return Access.USER if request.action == rpc.AlarmRequest.GET else Access.ROOT
-
-
-def _describe(
-    replica: Replica, dated: Callable[[], Iterable[Dated]], backups: BackupHealth
-) -> Route:
-    """Return dqlite.v1.Admin/Describe: what etcd's Status has no fields for."""
-
-    async def describe(
-        _request: admin_pb2.DescribeRequest, call: Call
-    ) -> admin_pb2.DescribeResponse:
-        described = admin_pb2.DescribeResponse(
-            version=PRODUCT_VERSION,
-            others=_others(replica),
-            files=[
-                admin_pb2.DatedFile(
-                    port=one.port,
-                    kind=one.kind,
-                    name=one.name,
-                    begins_s=one.begins_s,
-                    ends_s=one.ends_s,
-                )
-                for one in dated()
-            ],
-            standing_learners=[one.id for one in replica.members() if one.stays_learner],
-            sqlite=replica.sqlite_versions().get(replica.member_id, ""),
-            last_log_index=replica.status().last_index,
-            backup_destinations=backup_health.assess(backups, replica),
-            backup_clock_error=backups.clock_error,
-            disks=_disks(replica),
-        )
-        if call.is_restricted:
-            backup_health.redact(described)
-        return described
-
-    return route("/dqlite.v1.Admin/Describe", describe, Access.USER_HERE, learner_serves=always)
-
-
-def _disks(replica: Replica) -> list[admin_pb2.DiskSpace]:
-    return [
-        admin_pb2.DiskSpace(
-            member_id=member_id,
-            free_bytes=report.free_bytes,
-            capacity_bytes=report.capacity_bytes,
-            available_bytes=report.available_bytes,
-            sql_floor_bytes=report.floors.sql_bytes,
-            keys_floor_bytes=report.floors.keys_bytes,
-        )
-        for member_id, report in replica.disks().items()
-    ]
-
-
-def _others(replica: Replica) -> list[admin_pb2.SeenMember]:
-    """Return the other members as this one sees them, ordered by id."""
-    versions, connected = replica.member_versions(), replica.figures.connected()
-    sqlite, timeouts_ms = replica.sqlite_versions(), replica.figures.timeouts_wanted_ms()
-    return [
-        admin_pb2.SeenMember(
-            id=one.id,
-            connected=one.id in connected,
-            version=versions.get(one.id, ""),
-            sqlite=sqlite.get(one.id, ""),
-            election_timeout_wanted_ms=timeouts_ms.get(one.id, 0),
-        )
-        for one in replica.members()
-        if one.id != replica.member_id
-    ]

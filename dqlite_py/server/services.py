@@ -6,12 +6,12 @@ runs beside them. A new service is one more of them, called in the constructor.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from dqlite_py.api import (
+    admin,
     auth,
     cluster,
     concurrency,
@@ -21,7 +21,6 @@ from dqlite_py.api import (
     lease,
     maintenance,
     reflection,
-    snapshots,
     sql,
     watch,
 )
@@ -46,7 +45,6 @@ from dqlite_py.kv.quota import Quota
 from dqlite_py.kv.service import AuthCommands, KvService
 from dqlite_py.kv.upkeep import Upkeep
 from dqlite_py.lease.service import LeaseService, LeaseTables
-from dqlite_py.pb import admin_pb2
 from dqlite_py.replica.assembly import World
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
@@ -54,7 +52,7 @@ from dqlite_py.server.membership import Membership
 from dqlite_py.sql.keyspace import KeyspaceTables
 from dqlite_py.sql.limits import SqlLimits
 from dqlite_py.sql.service import SqlService
-from dqlite_py.status.site import overview_route
+from dqlite_py.status.site import lazy_overview
 from dqlite_py.system.tls.dates import CertificateDates
 from dqlite_py.version import CLUSTER_VERSION, PRODUCT_VERSION
 from dqlite_py.watch.history import History
@@ -63,8 +61,6 @@ from dqlite_py.watch.hub import WatchHub, WatchLimits
 if TYPE_CHECKING:
     from dqlite_py.auth.signed_tokens import SigningKeys
     from dqlite_py.backup.service import BackupService
-
-OF_INDEX: Final = re.compile(r"^(row \d+ missing from|wrong # of entries in) index ")
 
 
 class Services:
@@ -94,11 +90,11 @@ class Services:
         self._backup: BackupService | None = None
         self.users = self._serve_users(membership.security.signing)
         self.gate = Gate(self.users, replica, election_timeout_s=limits.election_timeout_s)
-        self._serve_keys(membership.security.upkeep.dates)
+        self._serve_keys()
         self._serve_watches()
         self._serve_members(membership)
         self._serve_databases()
-        self._serve_snapshots()
+        self._serve_admin(membership.security.upkeep.dates)
 
     def calls(self) -> dict[str, Route]:
         """Return all calls, each behind the checks that are common to them."""
@@ -138,10 +134,11 @@ class Services:
         self.background.append(service.run)
         return service
 
-    def _serve_keys(self, dates: CertificateDates) -> None:
+    def _serve_keys(self) -> None:
         """Serve etcd's keyspace: keys, leases, and the upkeep of both."""
         replica, machine, limits = self._replica, self._machine, self._config.limits
-        quota = Quota(replica, machine, limits.quota_backend_bytes)
+        quota_bytes = limits.quota_backend_bytes
+        quota = Quota(replica, machine, quota_bytes)
         self.leases = LeaseService(
             replica,
             LeaseTables(replica, machine, quota),
@@ -161,10 +158,7 @@ class Services:
             *kv.routes(keys, self._headers),
             *lease.routes(self.leases, self._headers, self.gate.as_caller),
             *maintenance.routes(
-                *(keys, upkeep, machine, replica, self._headers),
-                quota_bytes=limits.quota_backend_bytes,
-                dated=dates.found,
-                backups=self.backups,
+                keys, upkeep, machine, replica, self._headers, quota_bytes=quota_bytes
             ),
         ]
         compare_every_s = self._config.upkeep.compare_every_s
@@ -220,37 +214,8 @@ class Services:
             ),
             random_bytes=random_bytes,
         )
-        self._calls += [
-            *cluster.routes(replica, self._headers),
-            *dqlite_v1.join_routes(joins),
-            *dqlite_v1.admin_routes(self._examine),
-            overview_route(replica),
-        ]
+        self._calls += [*cluster.routes(replica, self._headers), *dqlite_v1.join_routes(joins)]
         self.background.append(Promoter(replica).run)
-
-    async def _examine(self, checkpoint: bool) -> admin_pb2.CheckResponse:
-        """Serve dqlite.v1.Admin/Check."""
-        if checkpoint:
-            await self._replica.checkpoint()
-        found = await self._replica.check_databases()
-        versions, leader_id = self._replica.sqlite_versions(), self._replica.leader_id
-        # Versions of SQLite differ in how they write a number as text, and so in where an index on
-        # such texts has a row. Only the one that wrote it can tell whether something is wrong.
-        wrote = versions.get(leader_id, "") in {"", versions.get(self._replica.member_id, "")}
-        return admin_pb2.CheckResponse(
-            databases=[
-                admin_pb2.CheckedDatabase(
-                    name=one.name,
-                    integrity=[line for line in one.problems if wrote or not OF_INDEX.search(line)]
-                    or ["ok"],
-                    sha256=one.sha256,
-                    base_index=one.base_index,
-                    page_count=one.page_count,
-                )
-                for one in found
-            ],
-            applied_index=self._replica.applied_index,
-        )
 
     def _serve_databases(self) -> None:
         """Serve the databases beside etcd's, and queries over etcd's own."""
@@ -269,11 +234,13 @@ class Services:
         # The same calls for the program that this member runs in.
         self.owned_sql = partial(sql.owned, service, self.users.audit)
 
-    def _serve_snapshots(self) -> None:
+    def _serve_admin(self, dates: CertificateDates) -> None:
         """Serve snapshots of all databases, and save some by itself."""
         own, clock = self._config.member, self._world.clock
         saver = Saver(self._replica, PRODUCT_VERSION)
-        self._calls += snapshots.routes(saver, own.name)
+        self._calls += admin.AdminHandlers(
+            self._replica, own.name, saver, self.backups, dates.found, lazy_overview(self._replica)
+        ).routes()
         plan = self._config.snapshots
         if plan.schedule or plan.record_every_s:
             from dqlite_py.backup.service import BackupService  # only here: it costs start time

@@ -5,16 +5,15 @@ A server loads this at its start, and all that draws only when somebody looks.
 
 from __future__ import annotations
 
-import json
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable
+from functools import cache
+from typing import TYPE_CHECKING, Any
 
-from dqlite_py.api.routes import Access, Call, Route, always, route
 from dqlite_py.api.web import PathHandler
 from dqlite_py.api.web_callers import WebCallers
 from dqlite_py.auth.service import AuthService
 from dqlite_py.cluster.tokens import Token
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.pb.admin_pb2 import OverviewRequest, OverviewResponse
 from dqlite_py.replica.replica import Replica
 from dqlite_py.status.contract import ALIAS, BELOW, PAGE, REPORT, Parts
 from dqlite_py.status.samples import Samples
@@ -24,19 +23,16 @@ if TYPE_CHECKING:
     from dqlite_py.status.pages import StatusPages
 
 
-def overview_route(replica: Replica) -> Route:
-    """Return dqlite.v1.Admin/Overview, by which a terminal gets what the page shows."""
-    overviews: dict[bool, Overview] = {}  # by whether it has details; created on first use
+def lazy_overview(replica: Replica) -> Callable[[bool], Awaitable[dict[str, Any]]]:
+    """Return a function that builds the cluster overview, with or without details for root."""
 
-    async def overview(_request: OverviewRequest, call: Call) -> OverviewResponse:
-        detailed = not call.is_restricted
-        if detailed not in overviews:
-            from dqlite_py.status.overview import Overview
+    @cache
+    def create(detailed: bool) -> Overview:
+        from dqlite_py.status.overview import Overview
 
-            overviews[detailed] = Overview(replica, detailed=detailed)
-        return OverviewResponse(json=json.dumps(await overviews[detailed].look()))
+        return Overview(replica, detailed=detailed)
 
-    return route("/dqlite.v1.Admin/Overview", overview, Access.USER_HERE, learner_serves=always)
+    return lambda detailed: create(detailed).look()
 
 
 class StatusSite(PathHandler):

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from dqlite_py.api import (
+    admin,
     auth,
     cluster,
     concurrency,
@@ -26,7 +27,6 @@ from dqlite_py.api.routes import Access, Call, Route, route, table
 from dqlite_py.auth.refusals import UserEmpty
 from dqlite_py.auth.state import AuthState
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.status.site import overview_route
 from dqlite_py.system.audit import AuditLog
 
 EXPECTED = {
@@ -71,6 +71,7 @@ EXPECTED = {
         *(f"etcdserverpb.Maintenance/{name}" for name in ("Hash", "HashKV", "Snapshot")),
         "etcdserverpb.Maintenance/Defragment",
         "dqlite.v1.Admin/Check",
+        "dqlite.v1.Admin/Snapshot",
     },
     Access.ROOT_UNJUDGED: {
         *(f"etcdserverpb.Cluster/Member{name}" for name in ("Add", "Remove", "Update", "Promote")),
@@ -92,8 +93,7 @@ def every_route() -> dict[str, Route]:
         *watch.routes(some),
         *auth.routes(some, some),
         *dqlite_v1.join_routes(some),
-        *dqlite_v1.admin_routes(some),
-        overview_route(some),
+        *admin.AdminHandlers(some, "", some, some, some, some).routes(),
         *sql.routes(some, some),
         *concurrency.routes({}),
     ]

@@ -1,0 +1,143 @@
+"""dqlite.v1.Admin: the administrative calls that etcd's API does not have."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import aclosing
+from typing import Any, Final
+
+from dqlite_py.api import backup_health
+from dqlite_py.api.routes import Access, Call, Route, Send, always, route, send_with_timeout
+from dqlite_py.backup.health import BackupHealth
+from dqlite_py.backup.saving import Saver
+from dqlite_py.pb import admin_pb2 as pb
+from dqlite_py.records import dataclass
+from dqlite_py.replica.replica import Replica
+from dqlite_py.system.tls.dates import Dated
+from dqlite_py.version import PRODUCT_VERSION
+
+SNAPSHOT_CHUNK_BYTES: Final = 256 << 10
+# Matches the lines of PRAGMA integrity_check that are about an index.
+OF_INDEX: Final = re.compile(r"^(row \d+ missing from|wrong # of entries in) index ")
+
+
+@dataclass(frozen=True, slots=True)
+class AdminHandlers:
+    """The handlers of the Admin service on one member."""
+
+    replica: Replica
+    member_name: str
+    saver: Saver
+    backups: BackupHealth
+    list_certificates: Callable[[], Iterable[Dated]]
+    # Returns the data of the status page; the argument allows details that only root may see.
+    get_overview: Callable[[bool], Awaitable[dict[str, Any]]]
+
+    def routes(self) -> list[Route]:
+        """Return the routes of the service. Each works on a learner and without a quorum."""
+        return [
+            route(f"/dqlite.v1.Admin/{name}", handler, access, learner_serves=always)
+            for name, handler, access in (
+                ("Describe", self._describe, Access.USER_HERE),
+                ("Overview", self._overview, Access.USER_HERE),
+                ("Check", self._check, Access.ROOT_HERE),
+                ("Snapshot", self._snapshot, Access.ROOT_HERE),
+            )
+        ]
+
+    async def _describe(self, _request: pb.DescribeRequest, call: Call) -> pb.DescribeResponse:
+        """Return the state of this member for which etcd's Status has no fields."""
+        replica = self.replica
+        described = pb.DescribeResponse(
+            version=PRODUCT_VERSION,
+            others=_others(replica),
+            files=[
+                pb.DatedFile(
+                    port=one.port,
+                    kind=one.kind,
+                    name=one.name,
+                    begins_s=one.begins_s,
+                    ends_s=one.ends_s,
+                )
+                for one in self.list_certificates()
+            ],
+            standing_learners=[one.id for one in replica.members() if one.stays_learner],
+            sqlite=replica.sqlite_versions().get(replica.member_id, ""),
+            last_log_index=replica.status().last_index,
+            backup_destinations=backup_health.assess(self.backups, replica),
+            backup_clock_error=self.backups.clock_error,
+            disks=_disks(replica),
+        )
+        if call.is_restricted:
+            backup_health.redact(described)
+        return described
+
+    async def _overview(self, _request: pb.OverviewRequest, call: Call) -> pb.OverviewResponse:
+        """Return the data of the status page, for display in a terminal."""
+        return pb.OverviewResponse(json=json.dumps(await self.get_overview(not call.is_restricted)))
+
+    async def _check(self, request: pb.CheckRequest, _call: Call) -> pb.CheckResponse:
+        """Check the integrity of this member's database files, after a checkpoint if requested."""
+        if request.checkpoint:
+            await self.replica.checkpoint()
+        found = await self.replica.check_databases()
+        versions, leader_id = self.replica.sqlite_versions(), self.replica.leader_id
+        # Versions of SQLite differ in how they write a number as text, and so in where an index on
+        # such texts has a row. Only the one that wrote it can tell whether something is wrong.
+        wrote = versions.get(leader_id, "") in {"", versions.get(self.replica.member_id, "")}
+        return pb.CheckResponse(
+            databases=[
+                pb.CheckedDatabase(
+                    name=one.name,
+                    integrity=[line for line in one.problems if wrote or not OF_INDEX.search(line)]
+                    or ["ok"],
+                    sha256=one.sha256,
+                    base_index=one.base_index,
+                    page_count=one.page_count,
+                )
+                for one in found
+            ],
+            applied_index=self.replica.applied_index,
+        )
+
+    async def _snapshot(self, _request: pb.SnapshotRequest, send: Send, _call: Call) -> None:
+        """Stream a snapshot of all databases. Raises NotRead if the client stalls."""
+        await send(pb.SnapshotResponse(member=self.member_name))
+        async with aclosing(self.saver.pieces()) as chunks:
+            async for chunk in chunks:
+                for start in range(0, len(chunk), SNAPSHOT_CHUNK_BYTES):
+                    data = chunk[start : start + SNAPSHOT_CHUNK_BYTES]
+                    await send_with_timeout(send, pb.SnapshotResponse(data=data))
+
+
+def _disks(replica: Replica) -> list[pb.DiskSpace]:
+    return [
+        pb.DiskSpace(
+            member_id=member_id,
+            free_bytes=report.free_bytes,
+            capacity_bytes=report.capacity_bytes,
+            available_bytes=report.available_bytes,
+            sql_floor_bytes=report.floors.sql_bytes,
+            keys_floor_bytes=report.floors.keys_bytes,
+        )
+        for member_id, report in replica.disks().items()
+    ]
+
+
+def _others(replica: Replica) -> list[pb.SeenMember]:
+    """Return the other members as this one sees them, ordered by id."""
+    versions, connected = replica.member_versions(), replica.figures.connected()
+    sqlite, timeouts_ms = replica.sqlite_versions(), replica.figures.timeouts_wanted_ms()
+    return [
+        pb.SeenMember(
+            id=one.id,
+            connected=one.id in connected,
+            version=versions.get(one.id, ""),
+            sqlite=sqlite.get(one.id, ""),
+            election_timeout_wanted_ms=timeouts_ms.get(one.id, 0),
+        )
+        for one in replica.members()
+        if one.id != replica.member_id
+    ]
