@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from dqlite_py.api import rqlite_cluster, rqlite_options, rqlite_scripts, rqlite_steps
+from dqlite_py.api import changes, rqlite_cluster, rqlite_options, rqlite_scripts, rqlite_steps
 from dqlite_py.api.audit import LOAD, Trail
 from dqlite_py.api.calls import Calls
 from dqlite_py.api.gateway import ASIDE_BYTES
@@ -29,13 +29,14 @@ from dqlite_py.api.rqlite_options import Options
 from dqlite_py.api.rqlite_scratch import ScratchSpace
 from dqlite_py.api.rqlite_scripts import RunSingles, Script
 from dqlite_py.api.rqlite_statements import SQL, Run, Statements, write_one
+from dqlite_py.api.sql_http.paths import ALLOWED_METHODS, NOT_IMPLEMENTED
 from dqlite_py.api.status import Code, status_of
 from dqlite_py.api.web_callers import WebCallers
 from dqlite_py.auth.grants import until_revoked
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.errors import DqliteError
 from dqlite_py.http.grpc.service import Refused
-from dqlite_py.http.web import BodyTooLarge, WebHandler, WebRequest, WebResponse
+from dqlite_py.http.web import BodyTooLarge, WebRequest, WebResponse
 from dqlite_py.loop.aside import Aside
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
@@ -43,20 +44,10 @@ from dqlite_py.sql.access import require_read
 from dqlite_py.system.audit import Outcome
 
 KEYS_OFF: Final = "foreign_keys=off"  # for a dump, unless its URL says otherwise
-# rqlite's other endpoints, and what to use instead.
-NOT_IMPLEMENTED: Final = {
-    "/db/sql": "statements are never rewritten here",
-    "/snapshot": "the Raft log is compacted automatically; for a backup use /db/backup",
-    "/reap": "old snapshots are removed automatically",
-    "/remove": "run `dqlite-py member remove`",
-    "/promote": "run `dqlite-py member promote`",
-    "/demote": "run `dqlite-py member remove`, and add the server again as a learner",
-}
 MOVE_LEADER: Final = "POST /leader is not implemented: run `dqlite-py leader move`"
 
 
 class _Page(NamedTuple):
-    methods: str
     options: frozenset[str]  # the names that its URL may have
     handle: Callable[[_Asked], Awaitable[None]]
 
@@ -69,7 +60,7 @@ class _Body(NamedTuple):
 
 
 class SqlOverHttp:
-    """Serves /db/ and rqlite's pages about the cluster. ``more`` are handlers of other paths."""
+    """Serves /db/ and rqlite's pages about the cluster."""
 
     def __init__(
         self,
@@ -79,35 +70,35 @@ class SqlOverHttp:
         *,
         most_message_bytes: int,
         scratch_directory: str,
-        more: Mapping[str, WebHandler] | None = None,
     ) -> None:
         self._routes = routes
         self._calls = calls
         self._callers = callers
         self._most_message_bytes = most_message_bytes
         self._aside = Aside(1, for_tenants=True)
-        self._more = more or {}
+        self._changes = changes.ChangesPage(routes, calls, callers)
         self._scratch = ScratchSpace(scratch_directory)
         self._dump_loads = asyncio.Semaphore(DUMP_LOADS_MAX)
         self._pages = {
-            "/db/execute": _Page("POST", rqlite_options.FOR_STATEMENTS, self._execute),
-            "/db/query": _Page("GET, POST", rqlite_options.FOR_URL_QUERY, self._query),
-            "/db/request": _Page("POST", rqlite_options.FOR_STATEMENTS, self._mixed),
-            "/db/load": _Page("POST", rqlite_options.FOR_STATEMENTS, self._load),
-            "/boot": _Page("POST", rqlite_options.FOR_BOOT, self._load),
-            "/db/backup": _Page("GET", rqlite_options.FOR_BACKUP, self._backup),
-            "/status": _Page("GET", rqlite_options.FOR_STATUS, _status),
-            "/nodes": _Page("GET", rqlite_options.FOR_NODES, _nodes),
-            "/leader": _Page("GET", rqlite_options.FOR_NODES, _leader),
+            "/db/execute": _Page(rqlite_options.FOR_STATEMENTS, self._execute),
+            "/db/query": _Page(rqlite_options.FOR_URL_QUERY, self._query),
+            "/db/request": _Page(rqlite_options.FOR_STATEMENTS, self._mixed),
+            "/db/load": _Page(rqlite_options.FOR_STATEMENTS, self._load),
+            "/boot": _Page(rqlite_options.FOR_BOOT, self._load),
+            "/db/backup": _Page(rqlite_options.FOR_BACKUP, self._backup),
+            "/status": _Page(rqlite_options.FOR_STATUS, _status),
+            "/nodes": _Page(rqlite_options.FOR_NODES, _nodes),
+            "/leader": _Page(rqlite_options.FOR_NODES, _leader),
         }
+        assert self._pages.keys() == ALLOWED_METHODS.keys()
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
         """Answer one request; see ``WebHandler``. Raises BodyUnusable."""
         answer = Answer(response)
         try:
             self._callers.refuse_foreign(request)
-            if request.path in self._more:
-                await self._more[request.path](request, response)
+            if request.path == changes.PATH:
+                await self._changes(request, response)
             else:
                 await self._answer(request, answer)
         except BodyTooLarge as error:
@@ -120,11 +111,11 @@ class SqlOverHttp:
             await answer.refuse(told)
 
     async def _answer(self, request: WebRequest, answer: Answer) -> None:
-        page = self._page(request.path)
-        if request.method not in page.methods.split(", "):
+        page, methods = self._page(request.path), ALLOWED_METHODS[request.path]
+        if request.method not in methods.split(", "):
             is_step_down = (request.method, request.path) == ("POST", "/leader")
-            text = MOVE_LEADER if is_step_down else f"{request.path} takes {page.methods}"
-            await answer.fail(405, text, [("allow", page.methods)])
+            text = MOVE_LEADER if is_step_down else f"{request.path} takes {methods}"
+            await answer.fail(405, text, [("allow", methods)])
             return
         options = Options.of(request.query, page.options)
         now_s, timeout_s = asyncio.get_running_loop().time, options.timeout_s
@@ -153,7 +144,7 @@ class SqlOverHttp:
             return self._pages[path]
         if path in NOT_IMPLEMENTED:
             raise Refused(Code.UNIMPLEMENTED, f"{path} is not implemented: {NOT_IMPLEMENTED[path]}")
-        known = ", ".join((*self._pages, *self._more))
+        known = ", ".join((*self._pages, changes.PATH))
         raise Refused(Code.NOT_FOUND, f"there is no such path, but {known}")
 
     # --- statements -----------------------------------------------------------------------------

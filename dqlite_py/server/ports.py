@@ -14,6 +14,7 @@ from dqlite_py.api.gateway import Gateway
 from dqlite_py.api.pages import Pages
 from dqlite_py.api.routes import Route
 from dqlite_py.api.serving import REQUEST_OVERHEAD_BYTES, ClientServer, HttpServer
+from dqlite_py.api.sql_http.paths import is_sql_path
 from dqlite_py.api.web import PathHandler, WebApp
 from dqlite_py.api.web_callers import WebCallers
 from dqlite_py.auth.service import AuthService
@@ -33,19 +34,6 @@ from dqlite_py.status.site import StatusSite
 log = logging.getLogger(__name__)
 
 REPLACED = "{0} can not be loaded: restart this server if its program was upgraded"
-RQLITE_PATHS = frozenset(  # besides those below /db/
-    (
-        "/status",
-        "/nodes",
-        "/leader",
-        "/boot",
-        "/snapshot",
-        "/reap",
-        "/remove",
-        "/promote",
-        "/demote",
-    )
-)
 
 
 class SqlPages(PathHandler):
@@ -66,13 +54,12 @@ class SqlPages(PathHandler):
 
     def serves(self, path: str) -> bool:
         """Tell whether ``path`` is one of rqlite's."""
-        return path.startswith("/db/") or path in RQLITE_PATHS
+        return is_sql_path(path)
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
         """Answer one request; raise BodyUnusable if the program was replaced meanwhile."""
         if self._pages is None:
             try:
-                from dqlite_py.api import changes
                 from dqlite_py.api.rqlite import SqlOverHttp
             except ImportError as error:
                 log.error("SQL over HTTP can not be loaded", extra={"reason": str(error)})
@@ -82,7 +69,6 @@ class SqlPages(PathHandler):
                 *self._parts,
                 most_message_bytes=self._most_message_bytes,
                 scratch_directory=self._scratch_directory,
-                more={changes.PATH: changes.ChangesPage(*self._parts)},
             )
         await self._pages(request, response)
 

@@ -1,0 +1,1 @@
+"""SQL over HTTP, compatible with the clients of rqlite."""

@@ -1,0 +1,35 @@
+"""The URL paths of SQL over HTTP.
+
+A server imports only this module at start, and the rest of the package on the first request.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+# By path, the value of the Allow header.
+ALLOWED_METHODS: Final = {
+    "/db/execute": "POST",
+    "/db/query": "GET, POST",
+    "/db/request": "POST",
+    "/db/load": "POST",
+    "/boot": "POST",
+    "/db/backup": "GET",
+    "/status": "GET",
+    "/nodes": "GET",
+    "/leader": "GET",
+}
+# rqlite's other endpoints, and what to use instead.
+NOT_IMPLEMENTED: Final = {
+    "/db/sql": "statements are never rewritten here",
+    "/snapshot": "the Raft log is compacted automatically; for a backup use /db/backup",
+    "/reap": "old snapshots are removed automatically",
+    "/remove": "run `dqlite-py member remove`",
+    "/promote": "run `dqlite-py member promote`",
+    "/demote": "run `dqlite-py member remove`, and add the server again as a learner",
+}
+
+
+def is_sql_path(path: str) -> bool:
+    """Return whether this package handles requests for ``path``."""
+    return path.startswith("/db/") or path in ALLOWED_METHODS or path in NOT_IMPLEMENTED
