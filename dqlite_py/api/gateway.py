@@ -115,12 +115,12 @@ METHODS: Mapping[str, str] = {
 READ_METHODS = frozenset(
     METHODS[PREFIX + path]
     for path in (
-        *("kv/range", "watch", "lease/timetolive", "lease/leases", "cluster/member/list"),
-        *("maintenance/status", "maintenance/hash", "maintenance/hashkv", "auth/status"),
-        *("auth/user/get", "auth/user/list", "auth/role/get", "auth/role/list"),
-        *("election/leader", "election/observe"),
+        "kv/range", "watch", "lease/timetolive", "lease/leases", "cluster/member/list",
+        "maintenance/status", "maintenance/hash", "maintenance/hashkv", "auth/status",
+        "auth/user/get", "auth/user/list", "auth/role/get", "auth/role/list",
+        "election/leader", "election/observe",
     )
-)
+)  # fmt: skip
 
 # Base64 makes bytes longer by a third; the rest is for names and space.
 BODY_FACTOR = 2

@@ -110,9 +110,7 @@ def _range(path: str, service: KeyValueService, headers: HeaderFiller) -> Route:
         return answer
 
     return route(
-        *(path + "Range", range_, Access.JUDGED),
-        learner_serves=_is_serializable,
-        at_once=one_key,
+        path + "Range", range_, Access.JUDGED, learner_serves=_is_serializable, at_once=one_key
     )
 
 

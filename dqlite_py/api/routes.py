@@ -100,7 +100,10 @@ def route(
         kind = Kind.SERVER_STREAM
     request_type = GetMessageClass(described.input_type)
     return Route(
-        *(path, kind, request_type.FromString, handler),
+        path,
+        kind,
+        request_type.FromString,
+        handler,
         client_first=True,
         at_once=at_once,
         request_type=request_type,

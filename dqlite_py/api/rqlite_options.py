@@ -24,10 +24,10 @@ _EVERYWHERE: Final = frozenset(
     ("_", "pretty", "timeout", "redirect", "level", "timings", *_WITHOUT_EFFECT)
 )
 FOR_STATEMENTS: Final = _EVERYWHERE | {
-    *("database", "create", "foreign_keys", "transaction", "db_timeout", "queue", "wait"),
-    *("noleader", "freshness", "freshness_strict", "linearizable_timeout", "raft_index"),
-    *("associative", "blob_array", "qualify_columns", "errors"),
-}
+    "database", "create", "foreign_keys", "transaction", "db_timeout", "queue", "wait",
+    "noleader", "freshness", "freshness_strict", "linearizable_timeout", "raft_index",
+    "associative", "blob_array", "qualify_columns", "errors",
+}  # fmt: skip
 FOR_URL_QUERY: Final = FOR_STATEMENTS | {"q"}
 FOR_BACKUP: Final = _EVERYWHERE | {"database", "fmt", "vacuum", "compress", "tables", "noleader"}
 FOR_BOOT: Final = _EVERYWHERE | {"database", "create", "raft_index"}
@@ -37,10 +37,10 @@ _CHOICES: Final = {"fmt": ("binary", "sql", "delete"), "errors": ("v1", "v2"), "
 # What changes neither how a single statement is run nor the form of an answer without rows.
 PLAIN: Final = frozenset(
     (
-        *("database", "create", "foreign_keys", "db_timeout", "transaction", "level", "freshness"),
-        *("associative", "blob_array"),
+        "database", "create", "foreign_keys", "db_timeout", "transaction", "level", "freshness",
+        "associative", "blob_array",
     )
-)
+)  # fmt: skip
 OFF: Final = frozenset({"false", "0", "off", "no"})
 _MOST_MS: Final = (1 << 32) - 1
 

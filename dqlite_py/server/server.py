@@ -98,7 +98,7 @@ async def _build_and_run(
         services = Services(config, membership, replica, machine, world, limits)
         _serve_enrollment(config, membership, replica, machine)
         ports = Ports(
-            *(config, membership.security, replica, machine, services, counts), membership.token
+            config, membership.security, replica, machine, services, counts, membership.token
         )
         server = Server(config, membership, replica, services, ports, host)
         return await server.run(stop)
