@@ -24,7 +24,6 @@ from dqlite_py.raft.errors import (
     PeerNotFound,
     ProposalDropped,
     RaftError,
-    SnapshotOutOfDate,
     SnapshotTemporarilyUnavailable,
     Unavailable,
 )
@@ -82,7 +81,6 @@ __all__ = [
     "Ready",
     "Role",
     "Snapshot",
-    "SnapshotOutOfDate",
     "SnapshotTemporarilyUnavailable",
     "SoftState",
     "TraceEvent",

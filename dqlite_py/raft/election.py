@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from enum import Enum
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
 from dqlite_py.raft.confchange import VoteResult
-from dqlite_py.raft.errors import ProposalDropped
 from dqlite_py.raft.follower import LEADERS_MESSAGES
 from dqlite_py.raft.leader import broadcast_append
 from dqlite_py.raft.messages import Message, MessageKind, Role
 from dqlite_py.raft.stand_in import stand_for
-
-if TYPE_CHECKING:
-    from dqlite_py.raft.rawnode import RawNode
+from dqlite_py.raft.state import RaftState
 
 TRANSFER_CONTEXT: Final = b"transfer"
 """In a vote request: the leader itself asked for this election and waives its lease."""
@@ -30,7 +27,7 @@ class Campaign(Enum):
     TRANSFER = "transfer"
 
 
-def start_election(raft: RawNode, campaign: Campaign) -> None:
+def start_election(raft: RaftState, campaign: Campaign) -> None:
     """Campaign if this member may: it votes, and has applied every committed membership change.
 
     A member that has not might count a quorum of an outdated configuration.
@@ -48,13 +45,13 @@ def start_election(raft: RawNode, campaign: Campaign) -> None:
         _ask_for_votes(raft, campaign)
 
 
-def campaign_at_once(raft: RawNode, message: Message) -> None:
+def campaign_at_once(raft: RaftState, message: Message) -> None:
     """The leader hands over: no pre-vote, because this member is known to be up to date."""
     raft.note("received MsgTimeoutNow", message=message)
     start_election(raft, Campaign.TRANSFER)
 
 
-def _ask_for_votes(raft: RawNode, campaign: Campaign) -> None:
+def _ask_for_votes(raft: RaftState, campaign: Campaign) -> None:
     """Ask every voter, including itself by way of its own storage, for a vote."""
     if campaign is Campaign.PRE_ELECTION:
         raft.become_pre_candidate()
@@ -85,7 +82,7 @@ def _ask_for_votes(raft: RawNode, campaign: Campaign) -> None:
         )
 
 
-def answer_vote_request(raft: RawNode, message: Message) -> None:
+def answer_vote_request(raft: RaftState, message: Message) -> None:
     """Grant a vote to one candidate a term whose log has everything this one has.
 
     A learner answers too: the candidate may know of its promotion before it does. The answer
@@ -118,13 +115,13 @@ def answer_vote_request(raft: RawNode, message: Message) -> None:
         stand_for(raft, message)
 
 
-def note_vote(raft: RawNode, what: str, request: Message) -> None:
+def note_vote(raft: RaftState, what: str, request: Message) -> None:
     """Trace what became of a vote request."""
     left_ticks = raft.election_tick - raft.election_elapsed
     raft.note(what, log=raft.log, vote=raft.vote, message=request, left_ticks=left_ticks)
 
 
-def _take_vote(raft: RawNode, message: Message) -> None:
+def _take_vote(raft: RaftState, message: Message) -> None:
     """Count an answer, each member's first one only, and act on where the election stands."""
     rehearses = raft.role is Role.PRE_CANDIDATE
     if (message.kind == MessageKind.PRE_VOTE_RESP) != rehearses:
@@ -145,18 +142,17 @@ def _take_vote(raft: RawNode, message: Message) -> None:
         broadcast_append(raft)
 
 
-def _from_leader(raft: RawNode, message: Message) -> None:
+def _from_leader(raft: RaftState, message: Message) -> None:
     """Somebody won this term: there is at most one leader, so follow it."""
     raft.become_follower(message.term, message.from_)
     LEADERS_MESSAGES[message.kind](raft, message)
 
 
-def _drop_proposal(raft: RawNode, _message: Message) -> NoReturn:
-    raft.note("dropping proposal", reason="no leader")
-    raise ProposalDropped("no leader")
+def _drop_proposal(raft: RaftState, _message: Message) -> NoReturn:
+    raft.drop_proposal("no leader")
 
 
-def _ignore_timeout_now(raft: RawNode, message: Message) -> None:
+def _ignore_timeout_now(raft: RaftState, message: Message) -> None:
     raft.note("ignored MsgTimeoutNow", message=message)
 
 

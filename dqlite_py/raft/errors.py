@@ -47,10 +47,6 @@ class Unavailable(RaftError):
     """The requested log position lies after the last index that storage holds."""
 
 
-class SnapshotOutOfDate(RaftError):
-    """The snapshot is older than the one that storage already has."""
-
-
 class SnapshotTemporarilyUnavailable(RaftError):
     """No snapshot is ready now; the leader asks again at the follower's next heartbeat."""
 

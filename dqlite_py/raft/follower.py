@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dqlite_py.raft.config import ReadOnlyMode
 from dqlite_py.raft.errors import (
     CommittedElsewhere,
     ForeignLog,
     OwnLogLost,
-    ProposalDropped,
     second_leader,
 )
 from dqlite_py.raft.messages import Message, MessageKind, ReadState, Role, Snapshot
-
-if TYPE_CHECKING:
-    from dqlite_py.raft.rawnode import RawNode
+from dqlite_py.raft.state import RaftState
 
 _APP_RESP: Final = MessageKind.APP_RESP
 
 
-def _handle_append(raft: RawNode, message: Message) -> None:
+def _handle_append(raft: RaftState, message: Message) -> None:
     """Append what fits and acknowledge, after it is durable, exactly what matched.
 
     A refusal hints at the last position whose term could agree with the leader's, so that the
@@ -59,7 +56,7 @@ def _handle_append(raft: RawNode, message: Message) -> None:
     )
 
 
-def _require_same_past(raft: RawNode, index: int, term: int) -> None:
+def _require_same_past(raft: RaftState, index: int, term: int) -> None:
     """Raise CommittedElsewhere if the leader's entry at ``index`` contradicts a committed one.
 
     A majority elected it, so what is committed here has been lost there.
@@ -68,7 +65,7 @@ def _require_same_past(raft: RawNode, index: int, term: int) -> None:
         raise CommittedElsewhere(index, raft.log.committed, raft.leader_id)
 
 
-def _handle_heartbeat(raft: RawNode, message: Message) -> None:
+def _handle_heartbeat(raft: RaftState, message: Message) -> None:
     """Learn the commit index, and echo the context that confirms reads.
 
     A leader sends no more than this member has acknowledged as durable in this term; raises
@@ -90,7 +87,7 @@ def _handle_heartbeat(raft: RawNode, message: Message) -> None:
     )
 
 
-def _handle_snapshot(raft: RawNode, message: Message) -> None:
+def _handle_snapshot(raft: RaftState, message: Message) -> None:
     """Take a snapshot that is ahead of the log; acknowledge after it has been installed."""
     snapshot = message.snapshot
     if snapshot is None:
@@ -110,7 +107,7 @@ def _handle_snapshot(raft: RawNode, message: Message) -> None:
     )
 
 
-def _restore(raft: RawNode, snapshot: Snapshot) -> bool:
+def _restore(raft: RaftState, snapshot: Snapshot) -> bool:
     """Replace log and configuration by ``snapshot`` unless the log already contains it."""
     log = raft.log
     if snapshot.index <= log.committed:
@@ -136,13 +133,13 @@ def _restore(raft: RawNode, snapshot: Snapshot) -> bool:
     return True
 
 
-def _handle_commit(raft: RawNode, message: Message) -> None:
+def _handle_commit(raft: RaftState, message: Message) -> None:
     """Take a commit index as from an empty append, of which the leader needs no answer."""
     if raft.log.matches(message.index, message.log_term):
         raft.log.commit_to(min(message.commit, message.index))
 
 
-def _from_leader(raft: RawNode, message: Message) -> None:
+def _from_leader(raft: RaftState, message: Message) -> None:
     """Take the sender for the leader of this term; raises ForeignLog if another one is.
 
     To answer both would let both commit and confirm reads.
@@ -156,19 +153,15 @@ def _from_leader(raft: RawNode, message: Message) -> None:
     LEADERS_MESSAGES[message.kind](raft, message)
 
 
-def _forward_proposal(raft: RawNode, message: Message) -> None:
+def _forward_proposal(raft: RaftState, message: Message) -> None:
     if not raft.leader_id:
-        reason = "no leader"
-    elif raft.config.disable_proposal_forwarding:
-        reason = f"not forwarding to leader {raft.leader_id}"
-    else:
-        raft.messages.append(replace(message, to=raft.leader_id, from_=raft.id))
-        return
-    raft.note("dropping proposal", reason=reason)
-    raise ProposalDropped(reason)
+        raft.drop_proposal("no leader")
+    if raft.config.disable_proposal_forwarding:
+        raft.drop_proposal(f"not forwarding to leader {raft.leader_id}")
+    raft.messages.append(replace(message, to=raft.leader_id, from_=raft.id))
 
 
-def _forward_read(raft: RawNode, message: Message) -> None:
+def _forward_read(raft: RaftState, message: Message) -> None:
     """Pass this member's own request to the leader; another's is dropped, it will ask again.
 
     The leader answers to the sender, and a sender can be authenticated only as itself.
@@ -182,7 +175,7 @@ def _forward_read(raft: RawNode, message: Message) -> None:
         raft.messages.append(replace(message, to=raft.leader_id, from_=raft.id))
 
 
-def _read_confirmed(raft: RawNode, message: Message) -> None:
+def _read_confirmed(raft: RaftState, message: Message) -> None:
     """Let a read run once ``message.index`` is applied.
 
     The leader has committed an entry of its own term there (dissertation 6.4). A member whose log
@@ -192,14 +185,14 @@ def _read_confirmed(raft: RawNode, message: Message) -> None:
     raft.read_states.append(ReadState(message.index, message.context))
 
 
-def _forward_transfer(raft: RawNode, message: Message) -> None:
+def _forward_transfer(raft: RaftState, message: Message) -> None:
     if raft.leader_id:
         raft.messages.append(replace(message, to=raft.leader_id, term=raft.term))
     else:
         raft.note("ignored transfer", to=message.from_, reason="no leader")
 
 
-def _forget_leader(raft: RawNode, _message: Message) -> None:
+def _forget_leader(raft: RaftState, _message: Message) -> None:
     if raft.config.read_only is ReadOnlyMode.LEASE_BASED:
         raft.note("ignoring MsgForgetLeader due to ReadOnlyLeaseBased")
     elif raft.leader_id:

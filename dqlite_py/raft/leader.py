@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
 from dqlite_py.raft.confchange import (
     ConfChangeV2,
@@ -33,10 +32,7 @@ from dqlite_py.raft.messages import (
     payload_bytes,
 )
 from dqlite_py.raft.progress import Progress, ProgressState
-from dqlite_py.records import dataclass
-
-if TYPE_CHECKING:
-    from dqlite_py.raft.rawnode import RawNode
+from dqlite_py.raft.state import RaftState
 
 _APP, _NORMAL = MessageKind.APP, EntryKind.NORMAL
 _PROBE, _REPLICATE, _SNAPSHOT = ProgressState
@@ -46,14 +42,14 @@ _Batch = tuple[int, tuple[Entry, ...]]
 
 
 # --- proposals --------------------------------------------------------------------------------
-def propose(raft: RawNode, entries: Sequence[Entry]) -> None:
+def propose(raft: RaftState, entries: Sequence[Entry]) -> None:
     """Append entries and send them; raises ProposalDropped for a refused proposal."""
     if raft.id not in raft.progress:
-        _drop(raft, "this leader has been removed")
+        raft.drop_proposal("this leader has been removed")
     if raft.lead_transferee:
-        _drop(raft, f"leadership is being transferred to {raft.lead_transferee}")
+        raft.drop_proposal(f"leadership is being transferred to {raft.lead_transferee}")
     if not entries:
-        _drop(raft, "the proposal is empty")
+        raft.drop_proposal("the proposal is empty")
     previous_conf_index = raft.pending_conf_index
     for entry in entries:
         if entry.kind != _NORMAL:
@@ -61,7 +57,7 @@ def propose(raft: RawNode, entries: Sequence[Entry]) -> None:
             break
     before = raft.log.last_term
     try:
-        appended, size = append_entries(raft, entries)
+        appended, size = raft.append_entries(entries)
     except ProposalDropped:
         raft.pending_conf_index = previous_conf_index
         raise
@@ -72,41 +68,12 @@ def propose(raft: RawNode, entries: Sequence[Entry]) -> None:
     raft.commit_untold = False  # who got nothing is told when it answers
 
 
-def append_entries(raft: RawNode, proposed: Sequence[Entry]) -> tuple[tuple[Entry, ...], int]:
-    """Append entries with this term and the next indexes; return them and their data's length.
-
-    New entries are made because a forwarded proposal may be delivered twice and then shares its
-    entries with an earlier one. The leader counts its own copy only when its storage, like a
-    follower, acknowledges it. Raises ProposalDropped if too much is uncommitted.
-    """
-    term, index, size = raft.term, raft.log.last, 0
-    entries = []
-    for entry in proposed:
-        index += 1
-        size += len(entry.data)
-        entries.append(Entry(term, index, entry.kind, entry.data))
-    uncommitted = raft.uncommitted_bytes
-    if uncommitted and size and uncommitted + size > raft.config.max_uncommitted_bytes:
-        _drop(raft, "the uncommitted part of the log is too large")
-    raft.uncommitted_bytes = uncommitted + size
-    raft.log.append(entries)
-    raft.messages_after_append.append(
-        Message(MessageKind.APP_RESP, to=raft.id, from_=raft.id, term=term, index=index)
-    )
-    return tuple(entries), size
-
-
-def _drop(raft: RawNode, reason: str) -> NoReturn:
-    raft.note("dropping proposal", reason=reason)
-    raise ProposalDropped(reason)
-
-
-def _propose(raft: RawNode, message: Message) -> None:
+def _propose(raft: RaftState, message: Message) -> None:
     propose(raft, message.entries)
 
 
 # --- changes of members -----------------------------------------------------------------------
-def _check_conf_changes(raft: RawNode, proposed: Sequence[Entry]) -> list[Entry]:
+def _check_conf_changes(raft: RaftState, proposed: Sequence[Entry]) -> list[Entry]:
     """Replace membership changes that must not be appended now by empty entries."""
     checked = []
     for index, entry in enumerate(proposed, raft.log.last + 1):
@@ -114,7 +81,7 @@ def _check_conf_changes(raft: RawNode, proposed: Sequence[Entry]) -> list[Entry]
             try:
                 change = decode_conf_change(entry)
             except InvalidConfChange as error:
-                _drop(raft, str(error))
+                raft.drop_proposal(str(error))
             reason = _objection(raft, as_v2(change))
             if reason and not raft.config.disable_conf_change_validation:
                 raft.note(
@@ -127,7 +94,7 @@ def _check_conf_changes(raft: RawNode, proposed: Sequence[Entry]) -> list[Entry]
     return checked
 
 
-def _objection(raft: RawNode, change: ConfChangeV2) -> str:
+def _objection(raft: RaftState, change: ConfChangeV2) -> str:
     """Return why ``change`` must not be appended now, or an empty string.
 
     One change at a time may be unapplied (dissertation 4.1): otherwise two majorities that do not
@@ -152,7 +119,7 @@ def _objection(raft: RawNode, change: ConfChangeV2) -> str:
     return ""
 
 
-def leave_joint_if_due(raft: RawNode) -> None:
+def leave_joint_if_due(raft: RaftState) -> None:
     """As leader, propose to end an auto-leave joint configuration once it has been applied."""
     if (
         not raft.configuration.auto_leave
@@ -168,7 +135,7 @@ def leave_joint_if_due(raft: RawNode) -> None:
         raft.note("leaving joint configuration", at=raft.configuration)
 
 
-def configuration_changed(raft: RawNode, own: Progress | None) -> None:
+def configuration_changed(raft: RaftState, own: Progress | None) -> None:
     """Go on with other followers, or step down if this member is no voter any more.
 
     It leads on until its last entries are out, unless asked otherwise (dissertation 4.2.2), but
@@ -188,7 +155,7 @@ def configuration_changed(raft: RawNode, own: Progress | None) -> None:
 
 
 # --- replication ------------------------------------------------------------------------------
-def broadcast_append(raft: RawNode, batches: dict[int, _Batch] | None = None) -> None:
+def broadcast_append(raft: RaftState, batches: dict[int, _Batch] | None = None) -> None:
     """Send every follower that is not paused an append, empty if it has everything.
 
     Followers that are equally far get the same entries, which ``batches`` may hold already.
@@ -199,7 +166,7 @@ def broadcast_append(raft: RawNode, batches: dict[int, _Batch] | None = None) ->
 
 
 def _try_send_append(
-    raft: RawNode,
+    raft: RaftState,
     to: int,
     progress: Progress,
     *,
@@ -248,7 +215,7 @@ def _try_send_append(
     return True
 
 
-def _try_send_snapshot(raft: RawNode, to: int, progress: Progress) -> bool:
+def _try_send_snapshot(raft: RaftState, to: int, progress: Progress) -> bool:
     if not progress.recent_active:
         raft.note("sends no snapshot", to=to, reason="it is not recently active")
         return False
@@ -269,7 +236,7 @@ def _try_send_snapshot(raft: RawNode, to: int, progress: Progress) -> bool:
     return True
 
 
-def commit_news(raft: RawNode) -> list[Message]:
+def commit_news(raft: RaftState) -> list[Message]:
     """Return what tells the commit index to the followers that have not heard it.
 
     Only those that are being streamed to: they hold, or are about to get, the entries up to
@@ -298,7 +265,7 @@ def commit_news(raft: RawNode) -> list[Message]:
     return news
 
 
-def broadcast_heartbeat(raft: RawNode) -> None:
+def broadcast_heartbeat(raft: RaftState) -> None:
     """Send every follower a heartbeat that also asks it to confirm waiting reads.
 
     The commit index sent never exceeds what the follower has acknowledged, because only up to
@@ -329,7 +296,7 @@ def broadcast_heartbeat(raft: RawNode) -> None:
         progress.sent_commit = commit
 
 
-def _try_commit(raft: RawNode) -> bool:
+def _try_commit(raft: RaftState) -> bool:
     """Commit what a quorum holds, if that ends in this leader's own term.
 
     Entries of earlier terms are committed only together with one of the own term: a quorum that
@@ -353,7 +320,7 @@ def _try_commit(raft: RawNode) -> bool:
 
 
 # --- followers' answers -----------------------------------------------------------------------
-def _append_answered(raft: RawNode, message: Message) -> None:
+def _append_answered(raft: RaftState, message: Message) -> None:
     progress = raft.progress.get(message.from_)
     if progress is None:
         return
@@ -391,7 +358,7 @@ def _append_answered(raft: RawNode, message: Message) -> None:
         _go_on(raft, message.from_, progress)
 
 
-def _go_on(raft: RawNode, member: int, progress: Progress) -> None:
+def _go_on(raft: RaftState, member: int, progress: Progress) -> None:
     """Send what the window has room for: maybe more than one size-limited append."""
     last = raft.log.last
     while progress.next <= last:
@@ -401,7 +368,7 @@ def _go_on(raft: RawNode, member: int, progress: Progress) -> None:
         _send_timeout_now(raft, member, at_once=False)
 
 
-def _acknowledged_beyond(raft: RawNode, message: Message, progress: Progress) -> NoReturn:
+def _acknowledged_beyond(raft: RaftState, message: Message, progress: Progress) -> NoReturn:
     """A follower holds as committed what this log never had: a majority has lost it.
 
     It counts for nothing. The next append tells it, because that begins at the end of this log.
@@ -418,7 +385,7 @@ def _acknowledged_beyond(raft: RawNode, message: Message, progress: Progress) ->
     )
 
 
-def _append_refused(raft: RawNode, message: Message, progress: Progress) -> None:
+def _append_refused(raft: RaftState, message: Message, progress: Progress) -> None:
     """Probe further back, skipping the terms that cannot match (see ``find_conflict_by_term``)."""
     raft.note("received MsgAppResp(rejected)", message=message)
     if progress.state is _PROBE and 0 < message.index == progress.match == progress.next - 1:
@@ -434,7 +401,7 @@ def _append_refused(raft: RawNode, message: Message, progress: Progress) -> None
     _try_send_append(raft, message.from_, progress, send_if_empty=True)
 
 
-def _forget_acknowledgement(raft: RawNode, member: int, progress: Progress) -> None:
+def _forget_acknowledgement(raft: RaftState, member: int, progress: Progress) -> None:
     """A follower refuses what it had acknowledged: its disk may be an older copy.
 
     So that must not count for a majority any more. If it was committed the follower learns that it
@@ -453,7 +420,7 @@ def _forget_acknowledgement(raft: RawNode, member: int, progress: Progress) -> N
     progress.match = 0
 
 
-def _heartbeat_answered(raft: RawNode, message: Message) -> None:
+def _heartbeat_answered(raft: RaftState, message: Message) -> None:
     progress = raft.progress.get(message.from_)
     if progress is None:
         return
@@ -467,7 +434,7 @@ def _heartbeat_answered(raft: RawNode, message: Message) -> None:
         _release_confirmed_reads(raft)
 
 
-def snapshot_reported(raft: RawNode, member: int, ok: bool) -> None:
+def snapshot_reported(raft: RaftState, member: int, ok: bool) -> None:
     """Go on after a snapshot was sent, or could not be."""
     progress = raft.progress.get(member)
     if progress is None or progress.state is not _SNAPSHOT:
@@ -480,7 +447,7 @@ def snapshot_reported(raft: RawNode, member: int, ok: bool) -> None:
     progress.flow_paused = True
 
 
-def unreachable(raft: RawNode, member: int) -> None:
+def unreachable(raft: RaftState, member: int) -> None:
     """Stop streaming to a member to which messages were lost."""
     progress = raft.progress.get(member)
     if progress is None:
@@ -490,7 +457,7 @@ def unreachable(raft: RawNode, member: int) -> None:
     raft.note("failed to send message", to=member, progress=progress)
 
 
-def check_quorum(raft: RawNode) -> None:
+def check_quorum(raft: RaftState) -> None:
     """Step down if a quorum has been silent for an election timeout (dissertation 6.2)."""
     progress = raft.progress
     active = {member: each.recent_active for member, each in progress.items()}
@@ -503,11 +470,11 @@ def check_quorum(raft: RawNode) -> None:
 
 
 # --- handing over -----------------------------------------------------------------------------
-def _transfer(raft: RawNode, message: Message) -> None:
+def _transfer(raft: RaftState, message: Message) -> None:
     transfer_to(raft, message.from_)
 
 
-def transfer_to(raft: RawNode, target: int) -> None:
+def transfer_to(raft: RaftState, target: int) -> None:
     """Bring the successor up to date and tell it to campaign (dissertation 3.10)."""
     progress = raft.progress.get(target)
     if progress is None:
@@ -536,65 +503,15 @@ def transfer_to(raft: RawNode, target: int) -> None:
         _try_send_append(raft, target, progress, send_if_empty=True)
 
 
-def _send_timeout_now(raft: RawNode, to: int, *, at_once: bool) -> None:
+def _send_timeout_now(raft: RaftState, to: int, *, at_once: bool) -> None:
     raft.note("sends MsgTimeoutNow immediately" if at_once else "sent MsgTimeoutNow", to=to)
     raft.messages.append(Message(MessageKind.TIMEOUT_NOW, to=to, from_=raft.id, term=raft.term))
 
 
 # --- reads (dissertation 6.4) -----------------------------------------------------------------
-@dataclass(frozen=True, slots=True)
-class PendingRead:
-    """A request, the commit index when it arrived, and its number among this term's requests."""
-
-    request: Message
-    index: int
-    sequence: int
 
 
-class PendingReads:
-    """Requests of the current term in order of arrival, until a quorum confirms the leader.
-
-    Every heartbeat carries the number of the latest request. A follower that echoes number n
-    still followed this leader after requests up to n had arrived, so it confirms all of them. The
-    numbers need to be unique only within a term because echoes of other terms are dropped.
-    """
-
-    def __init__(self) -> None:
-        self._queue: deque[PendingRead] = deque()
-        self._last = 0
-        self._confirmed: dict[int, int] = {}
-
-    def __len__(self) -> int:
-        return len(self._queue)
-
-    def add(self, request: Message, index: int) -> None:
-        """Queue ``request``; a read at ``index`` or later will answer it."""
-        self._last += 1
-        self._queue.append(PendingRead(request, index, self._last))
-
-    def heartbeat_context(self) -> bytes:
-        """Return what heartbeats must carry now; empty when nothing waits."""
-        return self._last.to_bytes(8, "big") if self._queue else b""
-
-    def acknowledged(self, member: int, context: bytes) -> None:
-        """Note that ``member`` echoed ``context``."""
-        sequence = int.from_bytes(context, "big")
-        if sequence > self._confirmed.get(member, 0):
-            self._confirmed[member] = sequence
-
-    def confirmed(self) -> dict[int, int]:
-        """Return the highest number that each member has echoed."""
-        return self._confirmed
-
-    def release(self, sequence: int) -> list[PendingRead]:
-        """Remove and return the requests up to number ``sequence``."""
-        released = []
-        while self._queue and self._queue[0].sequence <= sequence:
-            released.append(self._queue.popleft())
-        return released
-
-
-def _read_index(raft: RawNode, message: Message) -> None:
+def _read_index(raft: RaftState, message: Message) -> None:
     """Answer with the commit index once it is certain that no later leader has committed more.
 
     Before the first commit of its own term a leader's commit index may lag behind what earlier
@@ -624,7 +541,7 @@ def _read_index(raft: RawNode, message: Message) -> None:
         broadcast_heartbeat(raft)
 
 
-def _release_postponed_reads(raft: RawNode) -> None:
+def _release_postponed_reads(raft: RaftState) -> None:
     """Start the reads that waited for this term's first commit."""
     if raft.has_committed_in_term():
         postponed, raft.postponed_reads = raft.postponed_reads, []
@@ -632,14 +549,14 @@ def _release_postponed_reads(raft: RawNode) -> None:
             _read_index(raft, message)
 
 
-def _release_confirmed_reads(raft: RawNode) -> None:
+def _release_confirmed_reads(raft: RaftState) -> None:
     reads = raft.pending_reads
     sequence = raft.configuration.voters.committed_index(reads.confirmed())
     for read in reads.release(sequence):
         _answer_read(raft, read.request, read.index)
 
 
-def _answer_read(raft: RawNode, request: Message, index: int) -> None:
+def _answer_read(raft: RaftState, request: Message, index: int) -> None:
     if request.from_ in (0, raft.id):
         raft.read_states.append(ReadState(index, request.context))
         return
@@ -655,7 +572,7 @@ def _answer_read(raft: RawNode, request: Message, index: int) -> None:
     )
 
 
-def _second_leader(raft: RawNode, _message: Message) -> NoReturn:
+def _second_leader(raft: RaftState, _message: Message) -> NoReturn:
     """Answer nobody who leads this term too: who votes once follows one of the two."""
     raise ForeignLog(second_leader(raft.term, raft.id))
 

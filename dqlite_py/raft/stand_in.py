@@ -5,19 +5,12 @@ DESIGN.md has the rules, under "Witnesses".
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
-
 from dqlite_py.raft.leader import transfer_to
 from dqlite_py.raft.messages import Message
-
-if TYPE_CHECKING:
-    from dqlite_py.raft.rawnode import RawNode
-
-PATIENCE: Final = 5
-"""Election timeouts without a leader after which a stand-in campaigns unasked."""
+from dqlite_py.raft.state import RaftState
 
 
-def stand_for(raft: RawNode, refused: Message) -> None:
+def stand_for(raft: RaftState, refused: Message) -> None:
     """Campaign with the next tick if the candidate of a refused vote lacks what this log has.
 
     It can not win while this member's vote is needed, and has everything once this one has led. Not
@@ -31,7 +24,7 @@ def stand_for(raft: RawNode, refused: Message) -> None:
         raft.randomized_election_timeout = raft.election_elapsed + 1
 
 
-def hand_over(raft: RawNode) -> None:
+def hand_over(raft: RaftState) -> None:
     """As leader, let whoever has most of the log take over as soon as it has all.
 
     To be called with every tick.
@@ -44,7 +37,7 @@ def hand_over(raft: RawNode) -> None:
         transfer_to(raft, max(there, key=lambda peer: matches[peer]))
 
 
-def is_of_use(raft: RawNode) -> bool:
+def is_of_use(raft: RaftState) -> bool:
     """Tell whether somebody has got more of the log in the last election timeout.
 
     To be called once in each. Otherwise this leader keeps others from electing one.
@@ -54,7 +47,7 @@ def is_of_use(raft: RawNode) -> bool:
     return matched > before
 
 
-def _matches(raft: RawNode) -> dict[int, int]:
+def _matches(raft: RaftState) -> dict[int, int]:
     """Return how much each other voter has acknowledged to this leader, if anything."""
     voters, progress = raft.configuration.voters.ids, raft.progress
     return {

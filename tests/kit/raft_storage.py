@@ -11,10 +11,13 @@ from dqlite_py.raft import (
     HardState,
     InvariantBroken,
     Snapshot,
-    SnapshotOutOfDate,
     Unavailable,
 )
 from dqlite_py.raft.log import limit_size
+
+
+class SnapshotOutOfDate(Exception):
+    """The snapshot is older than the one that the storage already has."""
 
 
 class MemoryStorage:

@@ -151,7 +151,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="learner-campaigns",
-        within="RawNode.is_promotable",
+        within="RaftState.is_promotable",
         old="own is not None and (not own.is_learner) and self.log.snapshot is None",
         new="own is not None and self.log.snapshot is None",
         slip="every member that is known may stand for election",
@@ -184,11 +184,11 @@ MUTANTS: Final = (
         within="propose",
         old="""
             if raft.lead_transferee:
-                _drop(raft, f"leadership is being transferred to {raft.lead_transferee}")
+                raft.drop_proposal(f"leadership is being transferred to {raft.lead_transferee}")
         """,
         new="""
             if False:
-                _drop(raft, f"leadership is being transferred to {raft.lead_transferee}")
+                raft.drop_proposal(f"leadership is being transferred to {raft.lead_transferee}")
         """,
         slip="the leader still leads, so it goes on",
         breaks="Raft 3.10: a leader that hands over takes no proposals",

@@ -30,10 +30,10 @@ from dqlite_py.raft.confchange import (
     MajorityConfig,
 )
 from dqlite_py.raft.config import ReadOnlyMode
-from dqlite_py.raft.errors import SnapshotOutOfDate
 from dqlite_py.raft.log import RaftLog
 from dqlite_py.raft.messages import NO_LIMIT
 from tests.kit.raft_cluster import Cluster, of_kind, storage_with
+from tests.kit.raft_storage import SnapshotOutOfDate
 
 THREE = ConfState((1, 2, 3))
 

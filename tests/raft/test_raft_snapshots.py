@@ -15,12 +15,11 @@ from dqlite_py.raft import (
     ProgressState,
     Role,
     Snapshot,
-    SnapshotOutOfDate,
     SnapshotTemporarilyUnavailable,
     Unavailable,
 )
 from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
-from tests.kit.raft_storage import MemoryStorage
+from tests.kit.raft_storage import MemoryStorage, SnapshotOutOfDate
 
 _VOTERS = ConfState((1, 2, 3))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from dqlite_py.raft import MessageKind, Role, Snapshot, SnapshotTemporarilyUnavailable
-from dqlite_py.raft.stand_in import PATIENCE
+from dqlite_py.raft.state import PATIENCE
 from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
 
 

@@ -1,0 +1,243 @@
+"""The state of one Raft member, and its transitions between roles.
+
+The modules ``follower``, ``election``, ``leader`` and ``witness`` implement the roles as functions
+over this state. ``RawNode`` extends it with the interface for the application.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NoReturn
+
+from dqlite_py.raft.confchange import Changer, Configuration, ProgressMap
+from dqlite_py.raft.config import Config, TraceEvent
+from dqlite_py.raft.errors import InvariantBroken, ProposalDropped
+from dqlite_py.raft.log import RaftLog
+from dqlite_py.raft.messages import ConfState, Entry, Message, MessageKind, ReadState, Role
+from dqlite_py.raft.progress import Progress
+from dqlite_py.raft.read_only import PendingReads
+
+PATIENCE: Final = 5
+"""Election timeouts without a leader after which a stand-in campaigns unasked."""
+
+
+class RaftState:
+    """One Raft member. Single-threaded; performs no I/O; knows no clock but ``tick``.
+
+    Its attributes are for reading. Where there is none, ``leader_id``, ``vote`` and
+    ``lead_transferee`` are 0; while leadership is handed to the transferee proposals are dropped.
+    ``term_start_index`` is, on a leader, that of the empty entry that began its term, else 0.
+    ``progress`` is current only on the leader, and so is ``commit_untold``: there is news that
+    nothing sent so far has told every follower. ``log`` has ``committed``, ``applied`` and
+    ``last``: right after ``propose`` of n entries as leader these have the indexes from
+    ``log.last - n + 1`` on, all of ``term``.
+
+    ``messages`` may be sent at once. ``messages_after_append`` promise something about this
+    member's log, term or vote, and may be sent only after those are durable.
+    """
+
+    def __init__(self, config: Config) -> None:
+        config.check()
+        self.config = config
+        self.id = config.id
+        self.log = RaftLog(config.storage, config.max_committed_bytes_per_ready, self.note)
+        self.configuration = Configuration()
+        self.applied_configuration = Configuration()
+        self.progress: ProgressMap = {}
+        self.peer_ids: tuple[int, ...] = ()
+        self.is_learner = False
+        self.term = 0
+        self.vote = 0
+        self.role = Role.FOLLOWER
+        self.leader_id = 0
+        self.lead_transferee = 0
+        self.term_start_index = 0
+        self.restored_index = 0
+        self.pending_conf_index = 0
+        self.uncommitted_bytes = 0
+        self.commit_untold = False
+        self.has_heard_leader = False  # since its start
+        self.has_doubtful_votes = False  # see ``become_candidate``
+        self.term_floor = 0  # see ``tick``
+        self.disowned: set[int] = set()  # whose messages of this term were found impossible
+        self.heir_match = 0  # see ``stand_in.is_of_use``
+        self.votes: dict[int, bool] = {}
+        self.pending_reads = PendingReads()
+        self.postponed_reads: list[Message] = []
+        self.read_states: list[ReadState] = []
+        self.messages: list[Message] = []
+        self.messages_after_append: list[Message] = []
+        self.election_tick = config.election_tick  # see ``fit``, and so the next
+        self.answers_are_quick = False
+        self.election_elapsed = 0
+        self.heartbeat_elapsed = 0
+        self.randomized_election_timeout = 0
+        self._load(config)
+
+    def _load(self, config: Config) -> None:
+        hard_state, conf_state = config.storage.initial_state()
+        self.had_voted = hard_state.term != 0
+        self.restore_configuration(conf_state)
+        self.applied_configuration = self.configuration
+        # The log may start after the stored commit index: entries are applied, and the log trimmed
+        # behind them, without waiting for the commit index to reach the disk.
+        self.log.commit_to(hard_state.commit)
+        self.term, self.vote = hard_state.term, hard_state.vote
+        if config.applied:
+            self.log.applied_to(config.applied, 0)
+        self.become_follower(self.term, 0)
+        self.note("newRaft", log=self.log, voters=self.configuration.voters.ids)
+
+    def note(self, what: str, **facts: object) -> None:
+        """Tell whoever traces this member what it does."""
+        if self.config.trace is not None:
+            self.config.trace(TraceEvent(what, {"node": self.id, "term": self.term, **facts}))
+
+    def restore_configuration(self, state: ConfState) -> None:
+        """Use the configuration of a snapshot or of storage, forgetting all progress."""
+        self._switch(*self.changer(self.configuration, self.progress).restore(state))
+
+    def changer(self, configuration: Configuration, progress: ProgressMap) -> Changer:
+        """Return what computes the configurations that may follow this one."""
+        config = self.config
+        window = config.max_inflight_messages, config.max_inflight_bytes
+        return Changer(configuration, progress, self.log.last, *window)
+
+    def _switch(self, configuration: Configuration, progress: ProgressMap) -> None:
+        self.configuration = configuration
+        self.progress = progress
+        self.peer_ids = tuple(sorted(progress.keys() - {self.id}))
+        self.note("switched to configuration", configuration=configuration)
+        own = progress.get(self.id)
+        self.is_learner = own is not None and own.is_learner
+
+    def is_promotable(self) -> bool:
+        """Tell whether this member is a voter whose log is whole."""
+        own = self.progress.get(self.id)
+        return own is not None and not own.is_learner and self.log.snapshot is None
+
+    def has_committed_in_term(self) -> bool:
+        """Tell whether the entry at the commit index is of the current term."""
+        return self.log.term_or_zero(self.log.committed) == self.term
+
+    def _reset(self, term: int) -> None:
+        if self.term != term:
+            self.term = term
+            self.vote = 0
+        self.leader_id = 0
+        self.lead_transferee = 0
+        self.term_start_index = 0
+        self.election_elapsed = 0
+        self.heartbeat_elapsed = 0
+        self._draw_election_timeout()
+        self.votes = {}
+        self.disowned = set()
+        self.heir_match = 0
+        self.commit_untold = False
+        self.pending_conf_index = 0
+        self.uncommitted_bytes = 0
+        self.pending_reads = PendingReads()
+        self.postponed_reads = []
+        config, last = self.config, self.log.last
+        for member, old in self.progress.items():
+            window = config.max_inflight_messages, config.max_inflight_bytes
+            fresh = Progress(0, last + 1, *window, is_learner=old.is_learner)
+            if member == self.id:
+                fresh.match = last
+            self.progress[member] = fresh
+
+    def _draw_election_timeout(self) -> None:
+        """Spread elections so that votes are rarely split (dissertation 3.4)."""
+        tick = self.election_tick
+        patience = (PATIENCE - 1) * tick if self.config.stands_in else 0
+        self.randomized_election_timeout = patience + self.config.random.randrange(tick, 2 * tick)
+
+    def _enter(self, role: Role) -> None:
+        self.role = role
+        self.note("became", role=role)
+
+    def become_follower(self, term: int, leader_id: int) -> None:
+        """Follow ``leader_id`` (0: unknown) in ``term``."""
+        self._reset(term)
+        self.leader_id = leader_id
+        self.has_heard_leader = self.has_heard_leader or leader_id != 0
+        self._enter(Role.FOLLOWER)
+
+    @property
+    def may_have_forgotten(self) -> bool:
+        """Whether this member has voted before its start and heard from no leader since.
+
+        Its disk may be an older copy, so that it has voted in later terms than it knows.
+        """
+        return self.had_voted and not self.has_heard_leader
+
+    def become_candidate(self) -> None:
+        """Start a new term with a vote for itself.
+
+        It is the next one, unless a voter may have forgotten a vote. Others may have led later
+        terms then, and come back: of one term, their entries could not be told from those of this
+        one, and of a later term they would win over them. ``term_floor`` is above all that was.
+        """
+        if self.role is Role.LEADER:
+            raise InvariantBroken("a leader cannot become candidate")
+        doubtful = self.has_doubtful_votes and self.peer_ids
+        self._reset(max(self.term + 1, self.term_floor if doubtful else 0))
+        self.vote = self.id
+        self._enter(Role.CANDIDATE)
+
+    def become_pre_candidate(self) -> None:
+        """Ask whether an election could be won; term and vote stay."""
+        if self.role is Role.LEADER:
+            raise InvariantBroken("a leader cannot become pre-candidate")
+        self.votes = {}
+        self.has_doubtful_votes = self.may_have_forgotten
+        self.leader_id = 0
+        self._enter(Role.PRE_CANDIDATE)
+
+    def become_leader(self) -> None:
+        """Lead the current term, beginning with an empty entry (dissertation 6.4).
+
+        Membership changes are refused until everything before that entry has been applied, since
+        there may be one among it.
+        """
+        if self.role is Role.FOLLOWER:
+            raise InvariantBroken("a follower cannot become leader")
+        self._reset(self.term)
+        self.leader_id = self.id
+        self.has_heard_leader = True
+        self.role = Role.LEADER
+        own = self.progress[self.id]
+        own.become_replicate()
+        own.recent_active = True
+        self.pending_conf_index = self.log.last
+        self.term_start_index = self.log.last + 1
+        self.append_entries((Entry(0, 0),))
+        self._enter(Role.LEADER)
+
+    def append_entries(self, proposed: Sequence[Entry]) -> tuple[tuple[Entry, ...], int]:
+        """Append entries with this term and the next indexes; return them and their data's length.
+
+        New entries are made because a forwarded proposal may be delivered twice and then shares its
+        entries with an earlier one. The leader counts its own copy only when its storage, like a
+        follower, acknowledges it. Raises ProposalDropped if too much is uncommitted.
+        """
+        term, index, size = self.term, self.log.last, 0
+        entries = []
+        for entry in proposed:
+            index += 1
+            size += len(entry.data)
+            entries.append(Entry(term, index, entry.kind, entry.data))
+        uncommitted = self.uncommitted_bytes
+        if uncommitted and size and uncommitted + size > self.config.max_uncommitted_bytes:
+            self.drop_proposal("the uncommitted part of the log is too large")
+        self.uncommitted_bytes = uncommitted + size
+        self.log.append(entries)
+        self.messages_after_append.append(
+            Message(MessageKind.APP_RESP, to=self.id, from_=self.id, term=term, index=index)
+        )
+        return tuple(entries), size
+
+    def drop_proposal(self, reason: str) -> NoReturn:
+        """Trace the reason and raise ProposalDropped."""
+        self.note("dropping proposal", reason=reason)
+        raise ProposalDropped(reason)
