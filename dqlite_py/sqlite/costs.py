@@ -49,10 +49,10 @@ _STEMS: Final = ("instr", "replace", "trim", "unhex", *_OPERATORS, "_patch", "ge
 # Their result is about as large as their arguments together, at most.
 _TRANSPARENT: Final = frozenset(
     (
-        *("lower", "upper", "char", "trim", "ltrim", "rtrim", "concat", "coalesce", "ifnull"),
-        *("json", "jsonb", "json_object", "json_array", "jsonb_object", "jsonb_array"),
+        "lower", "upper", "char", "trim", "ltrim", "rtrim", "concat", "coalesce", "ifnull",
+        "json", "jsonb", "json_object", "json_array", "jsonb_object", "jsonb_array",
     )
-)
+)  # fmt: skip
 _BEFORE_NAME: Final = frozenset((",", "(", "=", "select", "from", "join", "update", "where", "on"))
 _OPERAND_TOKENS_MAX: Final = 100  # a longer operand counts as computed
 _NUMBER_BYTES: Final = 26  # of any number as text

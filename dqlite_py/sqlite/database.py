@@ -22,11 +22,11 @@ from dqlite_py.seams import Clock
 from dqlite_py.sqlite.batch import BatchRunner, Budget, Job
 from dqlite_py.sqlite.checkpoint import CheckpointResult, copy_frames
 from dqlite_py.sqlite.connections import open_bare, translate, translate_at_open
-from dqlite_py.sqlite.integrity import database_problems, require_pages
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.sqlite.open_connections import OpenConnections, Opening
 from dqlite_py.sqlite.positions import Hold, Holds, Position
 from dqlite_py.sqlite.readers import Stop
-from dqlite_py.sqlite.replacement import Replacement, write_pages
+from dqlite_py.sqlite.replacement import LOCK_BYTE, Replacement, write_pages
 from dqlite_py.sqlite.supervisor import SUPERVISOR
 from dqlite_py.sqlite.temporary_files import DatabaseVFS, TemporaryFiles
 from dqlite_py.vfs.frames import (
@@ -77,6 +77,21 @@ class BatchOutcome(NamedTuple):
 
 def _nothing() -> None:
     """Hook of reads that need none."""
+
+
+def _require_pages(path: str, file: apsw.VFSFile, wal: VirtualWal, index: WalIndex) -> None:
+    """Raise CorruptFile if a page of the database is neither in the file nor in the WAL.
+
+    Only after replay does a crash in a checkpoint leave no such page. SQLite would read it as
+    zeros, or take a file without its last pages for a smaller database.
+    """
+    size_bytes, (frames, page_count) = file.xFileSize(), index.end()
+    page_count = page_count or page_count_of(file.xRead(HEADER_BYTES, 0))
+    missing = set(range(size_bytes // wal.page_size + 1, page_count + 1))
+    missing.difference_update(wal.numbers[:frames], (LOCK_BYTE // wal.page_size + 1,))
+    if missing:
+        detail = f"{size_bytes} bytes long, without page {min(missing)} of {page_count}"
+        raise CorruptFile(path=path, detail=detail)
 
 
 class Database:
@@ -232,7 +247,7 @@ class Database:
     def _open_connections(self) -> None:
         """Open all of them; if one can not be opened, none stays open."""
         try:
-            require_pages(self.path, self._file, self._wal, self._index)
+            _require_pages(self.path, self._file, self._wal, self._index)
             self._keys_hold = keys_hold(self._first_page())
             opening = Opening(
                 self.path,
@@ -315,11 +330,6 @@ class Database:
         return self._wal.saved * self._wal.frame_bytes
 
     @property
-    def backfilled(self) -> bool:
-        """Tell whether every frame has been copied into the file; callable from any thread."""
-        return self._wal.saved == self._index.max_frame
-
-    @property
     def size_bytes(self) -> int:
         """The database's size in bytes, speculation included; callable from any thread."""
         return self._index.end()[1] * self.page_size or self._file.xFileSize()
@@ -327,7 +337,7 @@ class Database:
     @property
     def checkpoint_bytes(self) -> int:
         """The disk space that a checkpoint needs for growth and undo pages; from any thread."""
-        if self.backfilled:
+        if self._wal.saved == self._index.max_frame:
             return 0
         try:
             growth_bytes = max(0, self.size_bytes - self._file.xFileSize())

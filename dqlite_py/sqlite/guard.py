@@ -46,13 +46,13 @@ _TEMPORARY = frozenset(
     )
 )
 _QUESTIONS = (  # pragmas whose argument only says of what they tell
-    *("foreign_key_check", "foreign_key_list", "index_info", "index_list", "index_xinfo"),
-    *("integrity_check", "quick_check", "table_info", "table_list", "table_xinfo"),
-)
+    "foreign_key_check", "foreign_key_list", "index_info", "index_list", "index_xinfo",
+    "integrity_check", "quick_check", "table_info", "table_list", "table_xinfo",
+)  # fmt: skip
 _STATES = ("foreign_keys", *SWITCHES)
 _CHANGES = (  # pragmas that change the database itself, or last for a transaction
-    *("application_id", "defer_foreign_keys", "incremental_vacuum", "optimize", "user_version"),
-)
+    "application_id", "defer_foreign_keys", "incremental_vacuum", "optimize", "user_version",
+)  # fmt: skip
 _AS_IT_IS = ("journal_mode", "wal")  # asked for by many programs, and always so
 _ON: Final = frozenset(("1", "on", "true", "yes"))
 _ONE_REQUEST: Final = "a request is a transaction, over HTTP with `transaction` in its URL"
@@ -80,18 +80,18 @@ _VACUUM: Final = sqltext.statement_pattern(r"vacuum(?:\s+main)?[\s;]*")
 # do where they have an effect; the others say nothing.
 _TELLING: Final = frozenset(
     (
-        *("analysis_limit", "busy_timeout", "hard_heap_limit", "journal_mode", "locking_mode"),
-        *("journal_size_limit", "max_page_count", "secure_delete", "soft_heap_limit", "threads"),
-        *("mmap_size", "wal_autocheckpoint"),
+        "analysis_limit", "busy_timeout", "hard_heap_limit", "journal_mode", "locking_mode",
+        "journal_size_limit", "max_page_count", "secure_delete", "soft_heap_limit", "threads",
+        "mmap_size", "wal_autocheckpoint",
     )
-)
+)  # fmt: skip
 _SILENT: Final = frozenset(
     (
-        *("auto_vacuum", "automatic_index", "cache_size", "cache_spill", "cell_size_check"),
-        *("checkpoint_fullfsync", "default_cache_size", "encoding", "fullfsync", "page_size"),
-        *("read_uncommitted", "synchronous", "temp_store"),
+        "auto_vacuum", "automatic_index", "cache_size", "cache_spill", "cell_size_check",
+        "checkpoint_fullfsync", "default_cache_size", "encoding", "fullfsync", "page_size",
+        "read_uncommitted", "synchronous", "temp_store",
     )
-)
+)  # fmt: skip
 _WITHOUT_EFFECT: Final = (
     "PRAGMA accepted_without_effect"  # SQLite passes over what it does not know
 )

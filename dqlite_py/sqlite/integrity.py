@@ -10,30 +10,11 @@ from typing import Any, Final
 
 import apsw
 
-from dqlite_py.errors import CorruptFile
 from dqlite_py.sqlite.costs import SchemaCosts, schema_objects
 from dqlite_py.sqlite.guard import Guard
-from dqlite_py.sqlite.replacement import LOCK_BYTE
 from dqlite_py.sqltext import quoted
-from dqlite_py.vfs.genesis import HEADER_BYTES, page_count_of
-from dqlite_py.vfs.wal import VirtualWal, WalIndex
 
 STRUCTURAL: Final = "*** in database"  # how SQLite begins a report about pages
-
-
-def require_pages(path: str, file: apsw.VFSFile, wal: VirtualWal, index: WalIndex) -> None:
-    """Raise CorruptFile if a page of the database is neither in the file nor in the WAL.
-
-    Only after replay does a crash in a checkpoint leave no such page. SQLite would read it as
-    zeros, or take a file without its last pages for a smaller database.
-    """
-    size_bytes, (frames, page_count) = file.xFileSize(), index.end()
-    page_count = page_count or page_count_of(file.xRead(HEADER_BYTES, 0))
-    missing = set(range(size_bytes // wal.page_size + 1, page_count + 1))
-    missing.difference_update(wal.numbers[:frames], (LOCK_BYTE // wal.page_size + 1,))
-    if missing:
-        detail = f"{size_bytes} bytes long, without page {min(missing)} of {page_count}"
-        raise CorruptFile(path=path, detail=detail)
 
 
 def table_problems(connection: Any, table: str) -> list[str] | None:

@@ -203,10 +203,6 @@ class ReaderPool:
         finally:
             self._interrupting -= 1
 
-    def busy(self) -> int:
-        """Return how many connections are in use."""
-        return len(self._all) - len(self._idle)
-
     def close(self) -> bool:
         """Close all connections if none is in use; otherwise change nothing and return False."""
         taken: list[_Reader] = []

@@ -42,16 +42,16 @@ _COLUMNS: Final = "SELECT name, type, hidden FROM pragma_table_xinfo(?)"
 _COMPARES: Final = frozenset(("=", "<", ">", "is", "not"))
 _PLAIN: Final = _COMPARES | frozenset(
     (
-        *("(", ")", ",", "!", "null", "and", "or", "where", "asc", "desc"),
-        *("collate", "nocase", "binary", "rtrim"),
+        "(", ")", ",", "!", "null", "and", "or", "where", "asc", "desc",
+        "collate", "nocase", "binary", "rtrim",
     )
-)
+)  # fmt: skip
 _OF_TEXTS: Final = frozenset(
     (
-        *("lower", "upper", "trim", "ltrim", "rtrim", "length"),
-        *("coalesce", "ifnull", "nullif"),
+        "lower", "upper", "trim", "ltrim", "rtrim", "length",
+        "coalesce", "ifnull", "nullif",
     )
-)
+)  # fmt: skip
 _PROBLEMS_MAX: Final = 100  # that SQLite tells of a table; there may be more
 _OPENS: Final = ("OpenRead", "OpenWrite", "ReopenIdx")
 

@@ -49,9 +49,9 @@ _PROBLEMS_MAX: Final = 100  # PRAGMA integrity_check reports no more for one tab
 _COPIED_ROWS: Final = 16  # at a time; a stored response has up to 1 MiB
 # PRAGMA integrity_check reports these for rows that violate a constraint, which is not damage.
 _VIOLATIONS: Final = (
-    *("NULL value in ", "NUMERIC value in ", "TEXT value in ", "non-"),
+    "NULL value in ", "NUMERIC value in ", "TEXT value in ", "non-",
     "CHECK constraint failed",
-)
+)  # fmt: skip
 _STRUCTURAL: Final = "*** in database main ***"  # begins its report of damaged b-trees
 _FTS5_INDEX_TABLES: Final = {
     "_data": "(id INTEGER PRIMARY KEY, block BLOB)",

@@ -36,9 +36,9 @@ _GROWS_SCHEMA: Final = (
 )
 _CHECKS: Final = ("integrity_check", "quick_check", "foreign_key_check")  # pragmas, or their tables
 _OF_SCHEMA: Final = (  # pragmas that tell of nothing else
-    *("foreign_key_list", "index_info", "index_list", "index_xinfo"),
-    *("table_info", "table_list", "table_xinfo"),
-)
+    "foreign_key_list", "index_info", "index_list", "index_xinfo",
+    "table_info", "table_list", "table_xinfo",
+)  # fmt: skip
 
 
 def joined(first: Tables, second: Tables) -> Tables:

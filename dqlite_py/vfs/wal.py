@@ -593,16 +593,6 @@ class WalIndex:
         words = self._words
         return words[_MAX_FRAME], words[_PAGE_COUNT]
 
-    @property
-    def change(self) -> int:
-        """The header's change counter (iChange)."""
-        return self._words[_CHANGE]
-
-    @property
-    def initialised(self) -> bool:
-        """Tell whether a header has been written since the regions were created."""
-        return bool(self._words[_FORMAT] & 0xFF)
-
     # --- locks ----------------------------------------------------------------------------------
     def try_lock(self, slot: int, count: int = 1) -> bool:
         """Take ``count`` locks from ``slot`` exclusively; return False if one is held."""
@@ -641,7 +631,7 @@ class WalIndex:
 
         With a ``page_count`` of 0 SQLite takes the file's length for the database's.
         """
-        if self.initialised:
+        if self._words[_FORMAT] & 0xFF:
             raise InvariantBroken(detail="the wal-index was initialised before replay")
         self._words[_BACKFILL] = 0
         self._words[_MARKS] = 0

@@ -11,6 +11,7 @@ import apsw
 
 from dqlite_py.errors import KeyNotFound
 from dqlite_py.sqlite.database import BatchOutcome, Database
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch, decode, encode
 from dqlite_py.vfs.genesis import genesis_image
 
@@ -85,7 +86,7 @@ def assert_equal(*databases: Database) -> None:
     first = image(databases[0])
     for database in databases:
         assert image(database) == first
-        assert database.integrity_check() == []
+        assert database.read(database_problems) == []
         assert database._wal.recoveries == 0
 
 
@@ -166,3 +167,8 @@ class Workload:
             self.create(session, random, serial * 1_000_000)
             tables = self._tables(session)
         return random.choice(tables)
+
+
+def is_checkpointed(database: Database) -> bool:
+    """Return whether every frame of the WAL has been copied into the database file."""
+    return database._wal.saved == database._index.max_frame

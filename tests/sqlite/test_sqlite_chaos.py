@@ -15,6 +15,7 @@ import pytest
 from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.replica.databases import put_back
 from dqlite_py.sqlite.database import BatchOutcome, Database
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.vfs.frames import Before, FrameBatch, encode
 from dqlite_py.vfs.sums import PageSums
 from tests.kit.dbfile import SimulatedMainFiles
@@ -156,7 +157,7 @@ class Chaos:
         if not self.pending:
             self.follower.catch_up(self.log)
             assert image(self.leader.database) == image(self.follower.database)
-            assert self.leader.database.integrity_check() == []
+            assert self.leader.database.read(database_problems) == []
 
 
 @pytest.mark.parametrize("page_size", [512, 4096])

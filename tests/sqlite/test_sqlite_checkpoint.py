@@ -14,10 +14,19 @@ import pytest
 from dqlite_py.errors import CorruptFile, DiskFailed, InvariantBroken
 from dqlite_py.sqlite import checkpoint
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.vfs import frames
 from tests.kit.dbfile import SimulatedMainFiles
 from tests.kit.disk import SimulatedDisk
-from tests.kit.replicated import assert_equal, create, execute, image, replicate, statement
+from tests.kit.replicated import (
+    assert_equal,
+    create,
+    execute,
+    image,
+    is_checkpointed,
+    replicate,
+    statement,
+)
 from tests.kit.slow_reader import SlowReader
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
@@ -80,7 +89,7 @@ def test_the_file_is_synced_even_if_frames_arrive_meanwhile(kept: OnDisk) -> Non
     result = kept.database.checkpoint(save=lambda *_: kept.grow())
     assert result.complete
     assert result.frames == limit < kept.database.position().max_frame
-    assert not kept.database.backfilled
+    assert not is_checkpointed(kept.database)
     assert kept.operations()[-1] == "fdatasync"
     kept.database.close()
 
@@ -155,7 +164,7 @@ def test_the_wal_keeps_a_page_once_unless_somebody_needs_an_older_one(
     once = leader.wal_bytes
     go_on(12)
     assert leader.wal_bytes < 6 * once, "a page that was given up counts a quarter"
-    assert leader.integrity_check() == []
+    assert leader.read(database_problems) == []
 
     before, hold = image(leader), leader.hold()
     reader = SlowReader(follower, stubborn=True)
@@ -201,7 +210,7 @@ def test_a_reader_on_frames_delays_the_restart_only(tmp_path: Path) -> None:
     readers = [SlowReader(leader, stubborn=True), SlowReader(follower, stubborn=True)]
     for database in (leader, follower):
         assert database.checkpoint().complete
-        assert database.backfilled
+        assert is_checkpointed(database)
         assert not database.restart_wal()
     generation = follower.position().generation
     replicate(leader, [follower], INSERT)
@@ -244,10 +253,10 @@ def test_under_constant_load_the_wal_keeps_what_came_during_the_checkpoint(kept:
             kept.grow()
         full.append(database.wal_bytes)
         assert database.checkpoint(save=lambda *_: kept.grow()).complete
-        assert not database.backfilled
+        assert not is_checkpointed(database)
         assert not database.restart_wal()
         left.append(database.wal_bytes)
-        assert database.integrity_check() == []
+        assert database.read(database_problems) == []
     assert max(left) < min(full) / 5
     assert max(full) < 2 * min(full)
     assert database.position().generation == generation

@@ -16,6 +16,7 @@ import pytest
 
 from dqlite_py.errors import CorruptFile, DamagedPage, Fatal
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.vfs.sums import PageSums
 from tests.kit.replicated import HandClock, create, execute, replicate, statement
 
@@ -64,7 +65,7 @@ def read(
         by_key = database.read(statement("SELECT id, k FROM t INDEXED BY t_k ORDER BY k"))
         if sorted(by_key) != [(row[0], row[1]) for row in rows]:
             return [], ["table and index disagree"]
-        return rows, database.integrity_check()
+        return rows, database.read(database_problems)
     finally:
         database.close()
         assert path.read_bytes() == image, "looking at a damaged file must not change it"
@@ -107,7 +108,7 @@ def test_pages_that_the_log_brings_again_may_be_missing(tmp_path: Path) -> None:
     again = Database(str(torn), page_size=PAGE_BYTES, clock=HandClock())
     again.inject(outcome.batch)
     again.open_sql(readers=1)
-    assert again.integrity_check() == []
+    assert again.read(database_problems) == []
     again.close()
 
 

@@ -19,6 +19,7 @@ from dqlite_py.errors import (
     TooManyRequests,
 )
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.sqlite.readers import Stop
 from dqlite_py.vfs.frames import FrameBatch
 from tests.kit.replicated import HandClock, assert_equal, create, execute, replicate, statement
@@ -219,7 +220,7 @@ def test_sizes_and_integrity(database: Database) -> None:
     assert full == database.size_bytes > 100_000
     execute(database, statement("DELETE FROM t"))
     assert database.size_in_use_bytes() < 20_000 < database.size_bytes
-    assert database.integrity_check() == []
+    assert database.read(database_problems) == []
 
 
 ENDLESS = statement(

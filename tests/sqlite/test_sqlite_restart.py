@@ -12,7 +12,7 @@ import pytest
 from dqlite_py.errors import ReadInterrupted
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.readers import Stop
-from tests.kit.replicated import assert_equal, create, replicate, statement
+from tests.kit.replicated import assert_equal, create, is_checkpointed, replicate, statement
 from tests.kit.slow_reader import SlowReader
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
@@ -35,7 +35,7 @@ def test_a_wal_of_which_only_a_part_is_in_the_file_goes_on(pair: tuple[Database,
     replicate(leader, [follower], INSERT)
     assert not follower.checkpoint().complete
     reader.end()
-    assert not follower.backfilled
+    assert not is_checkpointed(follower)
     generation = follower.position().generation
     assert not follower.restart_wal()
     replicate(leader, [follower], INSERT)

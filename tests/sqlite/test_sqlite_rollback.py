@@ -10,6 +10,7 @@ import pytest
 
 from dqlite_py.errors import InvariantBroken, ReadersBusy, ReadInterrupted
 from dqlite_py.sqlite.database import Database
+from dqlite_py.vfs.wal import _CHANGE
 from tests.kit.replicated import (
     Job,
     assert_equal,
@@ -157,11 +158,11 @@ def test_a_statement_prepared_on_lost_schema_is_never_used(
 def test_no_header_ever_comes_again(pair: tuple[Database, Database]) -> None:
     """A page cache is kept while the header is equal; so two states must never share one."""
     leader, follower = pair
-    seen = {leader._index.change}
+    seen = {leader._index._words[_CHANGE]}
 
     def note(database: Database) -> None:
-        assert database._index.change not in seen
-        seen.add(database._index.change)
+        assert database._index._words[_CHANGE] not in seen
+        seen.add(database._index._words[_CHANGE])
 
     for _ in range(3):
         execute(leader, INSERT)

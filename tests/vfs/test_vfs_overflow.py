@@ -14,6 +14,7 @@ import pytest
 from dqlite_py.errors import DiskFailed, RequestTooLarge
 from dqlite_py.sqlite import checkpoint
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.system.disk import OsDisk, OsFile
 from dqlite_py.vfs import wal
 from dqlite_py.vfs.frames import FrameBatch, LargeCommit
@@ -134,7 +135,7 @@ def test_under_constant_load_the_disk_has_its_room_back(
         assert leader.overflows
         leader.set_committed(outcome.position)
     assert disk.used_bytes() < 4 << 20
-    assert leader.integrity_check() == []
+    assert leader.read(database_problems) == []
     leader.close()
     assert disk.used_bytes() == 0
 

@@ -11,6 +11,7 @@ import pytest
 
 from dqlite_py.errors import InvariantBroken
 from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch, capture, inject, rollback
 from dqlite_py.vfs.wal import (
     FIRST_READ_LOCK,
@@ -138,7 +139,7 @@ def test_sqlite_can_rebuild_the_index_from_the_frames(tmp_path: Path, page_size:
         assert image(database) == before
         assert database._wal.recoveries == 1
         assert database._index.max_frame == database.position().max_frame
-        assert database.integrity_check() == []
+        assert database.read(database_problems) == []
         database.close()
 
 
