@@ -45,6 +45,7 @@ from dqlite_py.errors import (
     UnhealthyCluster,
 )
 from dqlite_py.pb import join_pb2
+from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.frames import FrameError
 from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import unpack_member
@@ -168,7 +169,6 @@ def _known(member: Member) -> Resume | Refuse:
 
 # --- servers that come to the client port ---------------------------------------------------------
 
-WITNESS_VERSION = 6  # of the peer protocol: who speaks it knows witnesses
 ADMIT_CALL = "cluster.admit"
 ADMIT_TIMEOUT_S = 10.0
 # What hinders a membership change for a while; any other refusal needs the operator.
@@ -276,7 +276,7 @@ class JoinService:
         """Let the leader decide on a server that has proven itself; return what it answers."""
         if malformed := check_shape(asked):
             return self._refused(malformed, retry=False)
-        if asked.is_witness and (older := self._replica.members_before(WITNESS_VERSION)):
+        if asked.is_witness and (older := self._replica.members_before(FeatureVersion.WITNESSES)):
             # Here already: an older leader would take it for a server. Who has not been heard yet
             # may be of this version.
             return self._refused(why_no_witness((), older), retry=True)
@@ -329,7 +329,7 @@ class JoinService:
             await self._replica.barrier()
             decision = decide(self._replica.members(), asked)
             if asked.is_witness and isinstance(decision, Admit):
-                older = self._replica.members_before(WITNESS_VERSION)
+                older = self._replica.members_before(FeatureVersion.WITNESSES)
                 if refusal := why_no_witness(self._replica.members(), older):
                     return _packed(0, [], refusal, retry=bool(older))
             while isinstance(decision, Replace):

@@ -6,7 +6,7 @@ import asyncio
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine
 from dataclasses import field
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from dqlite_py.metrics.durations import Histogram
 from dqlite_py.raft.messages import Message
@@ -35,18 +35,25 @@ class Versions:
 
 
 SPOKEN = Versions(2, 7)
-"""2: COMMIT. 3: members introduce themselves, see ``Introduction``.
-4: others' entries may stand between the parts of a transaction. 5: pages travel as deltas,
-and snapshots with notes. 6: some members are witnesses, which have no databases.
-7: pongs carry a reading of the wall clock, and log entries may have time stamps. Members
-report their free disk space."""
+"""The versions of the peer protocol that this release supports. Version 2 added COMMIT frames."""
 
-CLOCKS_VERSION = 7
+
+class FeatureVersion:
+    """The first version of the peer protocol that has each feature."""
+
+    INTRODUCTIONS: Final = 3  # both sides of a handshake send an ``Introduction``
+    TRANSACTION_PARTS: Final = 4  # other entries may lie between the parts of a transaction
+    CHANGE_LOG: Final = 4  # as leader, the member records row changes for change feeds
+    PAGE_DELTAS: Final = 5  # log entries may hold deltas instead of whole pages
+    SNAPSHOT_METADATA: Final = 5  # the header of a snapshot may hold entry metadata
+    WITNESSES: Final = 6  # members may be witnesses, which have no databases
+    WALL_CLOCKS: Final = 7  # pongs carry the wall-clock time, and entries may have timestamps
+    FREE_SPACE: Final = 7  # members report their free disk space
+
 
 CANCEL_METHOD = "call.cancel"
 """Cancels the bulk call whose id is the payload. It has call id 0, so its caller ignores the
 failure with which an older version responds."""
-SPACE_VERSION = 7
 
 
 @dataclass(frozen=True, slots=True)

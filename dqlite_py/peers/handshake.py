@@ -28,7 +28,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from dqlite_py.errors import AuthenticationFailed, ClusterIdMismatch, DqliteError, to_wire
-from dqlite_py.peers.contract import Introduction, PeerIdentity
+from dqlite_py.peers.contract import FeatureVersion, Introduction, PeerIdentity
 from dqlite_py.peers.frames import (
     HEADER_BYTES,
     FrameError,
@@ -42,7 +42,6 @@ from dqlite_py.seams import Random, Stream
 
 MAGIC = "dqlite-py peer"
 VISIT_MAGIC = "dqlite-py visit"  # the first word of a server that is no member yet
-WORDS_VERSION = 3  # the first in which both sides introduce themselves
 NONCE_BYTES = 32
 INCARNATION_BYTES = 16
 
@@ -173,13 +172,13 @@ class Handshaker:
     def welcome(self, stream: Stream, hello: Hello, *, is_removed: bool) -> None:
         """Acceptor: tell the dialer that it is served, or that it is no member any more."""
         frame: list[Any] = ["welcome"]
-        if hello.introduction.version >= WORDS_VERSION:
+        if hello.introduction.version >= FeatureVersion.INTRODUCTIONS:
             frame.append(self._own_words() | {"removed": is_removed})
         stream.write(encode_frame(frame))
 
     def is_left_behind(self, hello: Hello) -> bool:
         """Tell whether a member of a cluster dials of which this one was made without it."""
-        can_be_told = hello.introduction.version >= WORDS_VERSION
+        can_be_told = hello.introduction.version >= FeatureVersion.INTRODUCTIONS
         return can_be_told and hello.cluster_id in self.identity.former_clusters
 
     async def dismiss(self, stream: Stream, hello: Hello) -> None:
@@ -200,7 +199,7 @@ class Handshaker:
             epoch.incarnation,
             epoch.attempt,
         ]
-        if own.versions.highest >= WORDS_VERSION:
+        if own.versions.highest >= FeatureVersion.INTRODUCTIONS:
             keys = [_key_id(secret) for secret in self._secrets()]
             fields.append(self._own_words() | {"dialled": address, "keys": keys})
         return encode_frame(fields)
@@ -302,7 +301,7 @@ def _words(more: list[Any]) -> dict[Any, Any]:
 
 
 def _introduction(version: int, words: dict[Any, Any]) -> Introduction:
-    match words if version >= WORDS_VERSION else {}:
+    match words if version >= FeatureVersion.INTRODUCTIONS else {}:
         case {"product": str(product), "peer_urls": list(urls)}:
             dialled = tuple(url for url in urls if _is_dialled(url))
             return Introduction(version, product, dialled, str(words.get("sqlite", "")))

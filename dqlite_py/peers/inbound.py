@@ -12,7 +12,7 @@ from typing import Any
 from dqlite_py.errors import AuthenticationFailed, DqliteError, Fatal, PeerFailed, TooManyRequests
 from dqlite_py.peers.contract import (
     CANCEL_METHOD,
-    CLOCKS_VERSION,
+    FeatureVersion,
     Introduction,
     PeerHandler,
     TransportCounters,
@@ -133,7 +133,7 @@ class InboundConnection:
                 raise FrameError(f"an unexpected frame: {str(content)[:80]}")
 
     def _pong_frame(self) -> bytes:
-        if self._version < CLOCKS_VERSION:
+        if self._version < FeatureVersion.WALL_CLOCKS:
             return _PONG_FRAME
         return encode_frame([FrameKind.PONG.value, float(self._clock.wall_s())])
 

@@ -18,7 +18,7 @@ from dqlite_py.errors import (
 )
 from dqlite_py.peers.contract import (
     CANCEL_METHOD,
-    CLOCKS_VERSION,
+    FeatureVersion,
     Introduction,
     PeerHandler,
     TransportCounters,
@@ -361,7 +361,7 @@ class OutboundPeer:
         self._pinged_s.clear()
         self._told_reasons.clear()
         self._queue.attach(stream)
-        if self._version >= CLOCKS_VERSION:
+        if self._version >= FeatureVersion.WALL_CLOCKS:
             self._send_ping()  # the first write after an election needs the peer's clock
         held, self._held_calls, self._held_call_bytes = self._held_calls, [], 0
         for call, frame in held:

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from dqlite_py.peers.contract import CLOCKS_VERSION
+from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.catalog import CatalogHistory
 from dqlite_py.replica.contract import Member
@@ -163,7 +163,11 @@ class ClusterTime:
     def _voters(self) -> list[Member]:
         """Return the voters, except those whose version is known to send no clock readings."""
         introductions = self._transport.introductions()
-        older = {peer for peer, said in introductions.items() if said.version < CLOCKS_VERSION}
+        older = {
+            peer
+            for peer, said in introductions.items()
+            if said.version < FeatureVersion.WALL_CLOCKS
+        }
         members = self._history.latest.catalog.members
         return [member for member in members if not member.is_learner and member.id not in older]
 

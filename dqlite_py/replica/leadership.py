@@ -11,9 +11,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any, Final
+from typing import Any
 
-from dqlite_py.peers.contract import CLOCKS_VERSION
+from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica import entries
 from dqlite_py.replica.catalog import PRIMARY
@@ -30,11 +30,6 @@ from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
 from dqlite_py.replica.space_ledger import SpaceLedger
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import Database
-
-# Versions of the peer protocol: who speaks them reads transactions of several entries, and pages as
-# deltas.
-_PARTS_VERSION: Final = 4
-_DELTAS_VERSION: Final = 5
 
 
 class _Seat:
@@ -108,20 +103,24 @@ class Leadership:
         """
         limits, neighbours = self._limits, self._neighbours()
         version = neighbours.spoken_by_all()
-        most = limits.transaction_frames_bytes_max if version >= _PARTS_VERSION else 0
+        most = (
+            limits.transaction_frames_bytes_max
+            if version >= FeatureVersion.TRANSACTION_PARTS
+            else 0
+        )
         self._transaction_bytes = max(limits.entry_frames_bytes_max, most)
         now_s = self._clock.now_s()
         self.deltas_gate.update(
             now_s,
-            all_read=limits.deltas and version >= _DELTAS_VERSION,
-            has_older=neighbours.has_older_than(_DELTAS_VERSION),
+            all_read=limits.deltas and version >= FeatureVersion.PAGE_DELTAS,
+            has_older=neighbours.has_older_than(FeatureVersion.PAGE_DELTAS),
         )
         # Recovery needs stamps most while a member is down, so the log may vouch for that member.
-        all_read = version >= CLOCKS_VERSION or self.stamper.covers_members
+        all_read = version >= FeatureVersion.WALL_CLOCKS or self.stamper.covers_members
         self.stamper.gate.update(
             now_s,
             all_read=all_read and self._applied.index >= self._joining_index,
-            has_older=neighbours.has_older_than(CLOCKS_VERSION),
+            has_older=neighbours.has_older_than(FeatureVersion.WALL_CLOCKS),
         )
 
     def member_proposed(self, index: int) -> None:

@@ -22,8 +22,7 @@ from dqlite_py.errors import (
     PeerUrlExists,
     RequestTimeout,
 )
-from dqlite_py.peers.contract import Versions
-from dqlite_py.peers.handshake import WORDS_VERSION
+from dqlite_py.peers.contract import FeatureVersion, Versions
 from dqlite_py.peers.outbound import address_of
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
@@ -293,7 +292,7 @@ class Whereabouts:
         transport = self._transport
         introductions = transport.introductions()
         for member_id in sorted(transport.connected() & introductions.keys()):
-            if introductions[member_id].version < WORDS_VERSION:
+            if introductions[member_id].version < FeatureVersion.INTRODUCTIONS:
                 continue
             try:
                 answer = await transport.call(member_id, METHOD, b"", PATIENCE_S)
@@ -348,7 +347,7 @@ class UnansweredLeader:
     def _unanswering(self) -> set[int]:
         transport = self._neighbours.transport
         silent = transport.connected() - transport.inbound_members()
-        if not silent or self._neighbours.spoken_by_all() >= WORDS_VERSION:
+        if not silent or self._neighbours.spoken_by_all() >= FeatureVersion.INTRODUCTIONS:
             return set()
         return set(silent)
 

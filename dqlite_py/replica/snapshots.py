@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import field
 from functools import partial
 from hashlib import sha256
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from dqlite_py.errors import (
     CopyRefused,
@@ -28,6 +28,7 @@ from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.manifest import Manifest
 from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import Message, Snapshot, SnapshotTemporarilyUnavailable
 from dqlite_py.records import dataclass
@@ -72,7 +73,6 @@ _NO_ROOM_S = 30.0  # before a copy is tried again on a disk that had no room for
 _KEEP_STAGE_S = 60.0
 _RETRY_STREAM_S = 10.0  # for which a stage stays usable without a stream
 _OFFER_TICKS = 3  # for which a new stage is not replaced
-_NOTES_VERSION: Final = 5  # of the peer protocol: who speaks it reads notes in a snapshot's head
 
 
 @dataclass(slots=True)
@@ -358,7 +358,7 @@ class SnapshotSource:
         head = stage.head
         call = self._transport.call
         said = self._transport.introductions().get(to)
-        with_notes = said is not None and said.version >= _NOTES_VERSION
+        with_notes = said is not None and said.version >= FeatureVersion.SNAPSHOT_METADATA
         begin = encode_head(head, with_notes=with_notes)
         answer = await call(to, "snapshot.begin", begin, timeout_s)
         file_number, offset = decode_place(answer)

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgpack
 
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
-from dqlite_py.peers.contract import SPACE_VERSION
+from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.catalog import CatalogHistory
@@ -111,7 +111,8 @@ class SpaceMonitor:
         return {
             member_id
             for member_id in self._transport.connected()
-            if member_id in introductions and introductions[member_id].version >= SPACE_VERSION
+            if member_id in introductions
+            and introductions[member_id].version >= FeatureVersion.FREE_SPACE
         }
 
     def _poll(self, member_ids: set[int]) -> None:

@@ -27,6 +27,7 @@ from dqlite_py.errors import (
 from dqlite_py.loop.answers import Answer
 from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.replica.contract import ReplicaPort, Session
 from dqlite_py.replica.export import DatabaseCopy
 from dqlite_py.sql import keys, reads, values
@@ -71,7 +72,6 @@ READ: Final = "sql.read"
 _LEADERS_ANSWER_BYTES: Final = 16 << 20  # of a query that another member has passed on
 _INDEX_BYTES: Final = 8
 _INTERRUPT_S: Final = 1.0
-_WRITES_CHANGES_DOWN: Final = 4  # who speaks this peer protocol does so as leader, see ``feed``
 
 
 class SqlService:
@@ -253,7 +253,7 @@ class SqlService:
             kept_bytes = change_log.wanted(statements[0].sql)
         except ValueError as error:
             raise refusal(MISUSE, str(error)) from None
-        if kept_bytes and self._replica.peer_protocol() < _WRITES_CHANGES_DOWN:
+        if kept_bytes and self._replica.peer_protocol() < FeatureVersion.CHANGE_LOG:
             raise refusal(ERROR, "PRAGMA change_log waits for a server that is missing or older")
         return kept_bytes
 
