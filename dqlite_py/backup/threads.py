@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final, TypeVar
 
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.errors import DqliteError
+from dqlite_py.loop.aside import run_in_daemon_thread
 
 T = TypeVar("T")
 _CLEANUP_S: Final = 0.3  # that cancelled work gets to remove its temporary files
@@ -25,8 +24,6 @@ async def beside(work: Callable[[Callable[[], None]], T], stalled_s: float | Non
     the caller has been cancelled. The work is abandoned with SnapshotRefused if it does not call
     that function for ``stalled_s``. Any error other than a DqliteError becomes SnapshotRefused.
     """
-    loop = asyncio.get_running_loop()
-    outcome: asyncio.Future[tuple[T] | Exception] = loop.create_future()
     is_wanted, ticks = True, 0
 
     def tick() -> None:
@@ -35,16 +32,7 @@ async def beside(work: Callable[[Callable[[], None]], T], stalled_s: float | Non
         if not is_wanted:
             raise SnapshotRefused(reason="the operation was cancelled")
 
-    def run() -> None:
-        result: tuple[T] | Exception
-        try:
-            result = (work(tick),)
-        except Exception as error:
-            result = error
-        with suppress(RuntimeError):  # the loop has closed, so nobody waits for the result
-            loop.call_soon_threadsafe(outcome.set_result, result)
-
-    threading.Thread(target=run, name="backup", daemon=True).start()
+    outcome = run_in_daemon_thread(lambda: work(tick), "backup")
     try:
         while not outcome.done():
             ticks_before = ticks
@@ -55,12 +43,11 @@ async def beside(work: Callable[[Callable[[], None]], T], stalled_s: float | Non
         is_wanted = False
         if not outcome.done():
             await asyncio.wait([outcome], timeout=_CLEANUP_S)
-    result = outcome.result()
-    if not isinstance(result, Exception):
-        return result[0]
-    if isinstance(result, DqliteError):
-        raise result
+        outcome.cancel()  # an error of abandoned work is not reported
+    error = outcome.exception()
+    if error is None or isinstance(error, DqliteError):
+        return outcome.result()
     # Whatever a destination or its library does, it must not end the server.
-    if not isinstance(result, OSError):
-        log.error("unexpected error in a backup operation", exc_info=result)
-    raise SnapshotRefused(reason=f"{type(result).__name__}: {result}") from result
+    if not isinstance(error, OSError):
+        log.error("unexpected error in a backup operation", exc_info=error)
+    raise SnapshotRefused(reason=f"{type(error).__name__}: {error}") from error

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -41,3 +43,28 @@ class Aside:
             return await asyncio.shield(running)
         finally:
             del running  # a cycle with its error's traceback would keep the work's memory
+
+
+def run_in_daemon_thread(work: Callable[[], T], name: str) -> asyncio.Future[T]:
+    """Start ``work`` in a new daemon thread, and return a future for its result or exception.
+
+    Use this for work that may hang: unlike the threads of an executor, a daemon thread does not
+    delay the exit of the process. Cancelling the future discards the result, but the work goes on.
+    """
+    loop = asyncio.get_running_loop()
+    future: asyncio.Future[T] = loop.create_future()
+
+    def deliver(complete: Callable[[], None]) -> None:
+        if not future.cancelled():
+            complete()
+
+    def run() -> None:
+        try:
+            complete = partial(future.set_result, work())
+        except Exception as error:
+            complete = partial(future.set_exception, error)
+        with suppress(RuntimeError):  # the loop has closed, so the result is not needed
+            loop.call_soon_threadsafe(deliver, complete)
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return future
