@@ -22,6 +22,7 @@ from typing import IO, Final
 
 from dqlite_py.backup import s3
 from dqlite_py.errors import StartRefused
+from dqlite_py.system.disk import UNSUPPORTED_ERRNOS, atomic_write
 
 UNFINISHED_SUFFIX: Final = ".part"  # of a file that is being written
 SIDECAR_SUFFIX: Final = ".json"  # of the description beside an encrypted snapshot
@@ -37,7 +38,6 @@ _PACE_BYTES: Final = 2 << 20
 # One slash is enough, because path normalization turns "gs://bucket" into "gs:/bucket".
 _URL: Final = re.compile(r"\s*(?P<scheme>[A-Za-z][A-Za-z0-9+.-]*):/|\s*[sS]3:")
 _BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,254}")
-_UNSUPPORTED: Final = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 
 Write = Callable[[bytes], object]
 
@@ -313,18 +313,8 @@ def _replacing(path: str, verify: Callable[[str], None]) -> Iterator[Write]:
         # The lock holder reuses one name, so that files of killed processes do not pile up.
         unique = "" if is_exclusive else f".tmp-{os.urandom(8).hex()}"
         unfinished = path + unique + UNFINISHED_SUFFIX
-        with suppress(FileNotFoundError):
-            os.unlink(unfinished)
-        try:
-            with create(unfinished) as file, _paced(file) as write:
-                yield write
-            verify(unfinished)
-            os.replace(unfinished, path)
-        except BaseException:
-            with suppress(OSError):
-                os.unlink(unfinished)
-            raise
-    _sync_directory(os.path.dirname(path) or ".")
+        with atomic_write(path, unfinished, FILE_MODE, verify) as file:
+            yield _paced(file)
 
 
 def create(path: str) -> IO[bytes]:
@@ -346,7 +336,7 @@ def _locked(path: str) -> Iterator[bool]:
         except (BlockingIOError, FileNotFoundError, PermissionError):  # SMB reports EACCES
             is_held = is_exclusive = False
         except OSError as error:
-            if error.errno not in (errno.ENOLCK, *_UNSUPPORTED):
+            if error.errno not in (errno.ENOLCK, *UNSUPPORTED_ERRNOS):
                 raise
             is_held, is_exclusive = True, False
         if not is_held:
@@ -364,13 +354,14 @@ def _locked(path: str) -> Iterator[bool]:
 
 def write_paced(file: IO[bytes], pieces: Iterable[bytes]) -> None:
     """Write ``pieces`` durably, without delaying other writers of the disk. Raises OSError."""
-    with _paced(file) as write:
-        for piece in pieces:
-            write(piece)
+    write = _paced(file)
+    for piece in pieces:
+        write(piece)
+    file.flush()
+    os.fsync(file.fileno())
 
 
-@contextmanager
-def _paced(file: IO[bytes]) -> Iterator[Write]:
+def _paced(file: IO[bytes]) -> Write:
     unsynced_bytes = 0
 
     def write(data: bytes) -> None:
@@ -382,18 +373,4 @@ def _paced(file: IO[bytes]) -> Iterator[Write]:
             file.flush()
             os.fdatasync(file.fileno())
 
-    yield write
-    file.flush()
-    os.fsync(file.fileno())
-
-
-def _sync_directory(directory: str) -> None:
-    """Make a rename durable. File systems that reject this commit a rename on their server."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno not in _UNSUPPORTED:
-            raise
-    finally:
-        os.close(descriptor)
+    return write

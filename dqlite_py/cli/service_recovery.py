@@ -28,7 +28,7 @@ from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, Endpoint, ServerConfig
 from dqlite_py.errors import CorruptFile, DiskFailed, StartRefused
 from dqlite_py.journal.datadir import IDENTITY_FILE, LOCK_FILE, RESET_FLAG_FILE, TOKEN_FILE, DataDir
 from dqlite_py.server.tls import joining_files
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.system.disk import OsDisk, atomic_write
 from dqlite_py.system.ownership import as_owner_of
 
 SAVED_FLAGS: Final = Path("/etc/dqlite-py/flags")  # install.sh reuses these for an upgrade
@@ -237,15 +237,10 @@ def _make_joiner(unit: Unit, config: ServerConfig) -> None:
 
 def _replace(path: Path, lines: Sequence[str]) -> None:
     """Replace a text file atomically and durably; raise DiskFailed."""
-    scratch = path.with_name(f"{path.name}.new")
     try:
-        with scratch.open("w") as file:
+        with atomic_write(str(path), f"{path}.new") as file:
             os.fchmod(file.fileno(), path.stat().st_mode)
-            file.write("".join(f"{line}\n" for line in lines))
-            file.flush()
-            os.fsync(file.fileno())
-        scratch.replace(path)
-        OsDisk().sync_dir(str(path.parent))
+            file.write(os.fsencode("".join(f"{line}\n" for line in lines)))
     except OSError as error:
         raise DiskFailed(path=str(path), detail=str(error)) from error
 

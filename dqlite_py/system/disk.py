@@ -7,14 +7,16 @@ import fcntl
 import logging
 import os
 import time
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from typing import BinaryIO
 
 log = logging.getLogger(__name__)
 
 SLOW_S = 1.0
 """Seconds after which making data durable is told of (etcd behaviour): elections depend on it."""
 _ZEROS_BYTES = 64 << 10  # written at once where the file system cannot preallocate
+UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 
 
 def _tell_slow(descriptor: int, took_s: float) -> None:
@@ -206,3 +208,34 @@ class TimedDisk(OsDisk):
         if path.startswith(self._prefix):
             file.observe = self._observe
         return file
+
+
+@contextmanager
+def atomic_write(
+    path: str, temporary: str, mode: int = 0o600, verify: Callable[[str], None] | None = None
+) -> Iterator[BinaryIO]:
+    """Yield a new file at ``temporary``, which durably replaces ``path`` when the block ends.
+
+    ``verify`` receives the temporary path after the file is synced and closed, before the rename.
+    If the block or ``verify`` raises, the temporary file is removed and ``path`` is unchanged.
+    """
+    with suppress(FileNotFoundError):
+        os.unlink(temporary)
+    try:
+        with open(os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, mode), "wb") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        if verify is not None:
+            verify(temporary)
+        os.replace(temporary, path)
+    except BaseException:
+        with suppress(OSError):  # the first error is the one to report
+            os.unlink(temporary)
+        raise
+    try:
+        OsDisk().sync_dir(os.path.dirname(path) or ".")
+    except OSError as error:
+        # Network file systems that cannot sync a directory commit a rename on their server.
+        if error.errno not in UNSUPPORTED_ERRNOS:
+            raise

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dqlite_py.errors import StartRefused
+from dqlite_py.system.disk import OsDisk
 
 DAYS_PER_YEAR = 365
 RENEW_BEFORE = timedelta(days=30)
@@ -137,11 +138,7 @@ def replace_files(
         raise
     for path in contents:
         os.rename(path + ".tmp", path)
-    folder = os.open(os.path.dirname(path), os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    OsDisk().sync_dir(os.path.dirname(path))
 
 
 def now_utc() -> datetime:
