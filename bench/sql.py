@@ -442,7 +442,7 @@ def driver_alone(url: str) -> dict[str, float]:
 
     def opened_as(**how: Any) -> Any:
         settings = Settings.parse(url, consistency="local", **how)
-        dial = lines.blocking_dial(settings)
+        dial = lines.blocking_dial(lines.tls_context(settings))
 
         async def replaying(address: str, timeout_s: float, *, plain: bool = False) -> Any:
             dialled.append(Replayed(await dial(address, timeout_s, plain=plain)))

@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import wraps
 from getpass import GetPassWarning
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 import grpc
@@ -39,6 +39,9 @@ from dqlite_py.system.tls.authority import (
 )
 from dqlite_py.system.tls.contexts import TlsFiles, client_context, why
 from dqlite_py.system.tls.der import Certificate, read_certificate
+
+if TYPE_CHECKING:
+    from dqlite_py.client.wire import Wire
 
 # --- channels: in the clear, or under TLS as etcdctl's flags say ----------------------------------
 DEFAULT_PORT: Final = 2379
@@ -122,6 +125,22 @@ class Target:
         credentials = grpc.ssl_channel_credentials(authorities, key, certificate)
         return grpc.secure_channel(name, credentials, options=options)
 
+    def transport(self) -> Wire:
+        """Return a transport for the SQL driver. Raises CallRefused if a TLS file is unusable."""
+        from dqlite_py.client.calls import CallWire  # most commands do not need the driver
+        from dqlite_py.client.lines import blocking_dial
+
+        context = None
+        if self.tls is not None:
+            verify = not self.tls.insecure_skip_verify
+            try:
+                context = client_context(self.tls.files(), verify_server=verify, alpn=["h2"])
+            except DqliteError as error:
+                raise CallRefused(str(error)) from None
+        dial = blocking_dial(context, is_unix=self.is_unix)
+        # ``why_unreached`` diagnoses failures, and names flags instead of the driver's settings.
+        return CallWire(self.address, dial, secure=context is not None, diagnose=False)
+
     def _look(self, context: ssl.SSLContext, files: TlsFiles) -> tuple[bytes, str]:
         """Return the certificate that the server shows and a name that is in it."""
         if self.is_unix:
@@ -156,7 +175,7 @@ DEFAULT_ENDPOINT = "http://127.0.0.1:2379"
 TIMEOUT_S = 5.0
 USER = "dqlite_py.cli.user"  # where a command keeps who calls: (name, password)
 AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
-# What grpcio says where it has reached no server, or one that hung up before it answered.
+# Errors of grpcio and of the driver when a server was not reached or hung up before responding.
 UNREACHED = (
     "failed to connect",
     "errors resolving",
@@ -164,6 +183,8 @@ UNREACHED = (
     "Connection reset",
     "recvmsg:",
     "Unwrap failed",
+    "the server hung up",
+    "the connection broke",
 )
 UNSURE: Final = "it is not known whether this took effect"  # as the driver says it
 LOOK = "`dqlite-py status --cluster` says what is wrong"

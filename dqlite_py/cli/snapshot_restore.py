@@ -178,7 +178,7 @@ def _connect(database: str, targets: Sequence[Target]) -> Connection:
         timeout_s=TIMEOUT_S,
         autocommit=True,
     )
-    return Connection(open_session(settings, lambda address: by_address[address].channel()))
+    return Connection(open_session(settings, lambda address: by_address[address].transport()))
 
 
 def _put(

@@ -13,7 +13,6 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import click
-import grpc
 
 from dqlite_py.backup import scratch
 from dqlite_py.cli.endpoints import (
@@ -52,8 +51,9 @@ from dqlite_py.client.servers import Servers
 from dqlite_py.client.session import open_session
 from dqlite_py.client.settings import Consistency, Settings
 from dqlite_py.client.statements import quoted
-from dqlite_py.client.wire import finish
+from dqlite_py.client.wire import Wire, finish
 from dqlite_py.status.wording import printable
+from dqlite_py.system.disk import atomic_write
 
 
 # --- the state of a shell, and what happens to a line of input ------------------------------------
@@ -94,8 +94,8 @@ class Shell:
                     raise
                 self._unmade = settings.database
 
-    def _dial(self, address: str) -> grpc.Channel:
-        return next(one for one in self._targets if str(one) == address).channel()
+    def _dial(self, address: str) -> Wire:
+        return next(one for one in self._targets if str(one) == address).transport()
 
     @property
     def database(self) -> str:
@@ -300,7 +300,10 @@ def back_up(shell: Shell, path: str) -> None:
     """Write the database to a new file; what is at ``path`` is replaced when all has arrived."""
     name, partial = shell.connection.session.settings.database, f"{path}.partial"
     try:
-        with open(partial, "wb") as file, _progress(shell, _size_bytes(shell), "copied") as bar:
+        with (
+            atomic_write(path, partial, 0o666) as file,
+            _progress(shell, _size_bytes(shell), "copied") as bar,
+        ):
 
             def write(piece: bytes) -> None:
                 file.write(piece)
@@ -309,13 +312,8 @@ def back_up(shell: Shell, path: str) -> None:
             finish(databases.copy(shell.servers, name, write))
             file.flush()
             databases.take_over(partial)
-            os.fsync(file.fileno())
-        os.replace(partial, path)
     except OSError as error:
         raise click.ClickException(f"{path} can not be written: {error.strerror}") from None
-    finally:
-        if os.path.exists(partial):
-            os.remove(partial)
 
 
 def dump(shell: Shell, *tables: str) -> None:

@@ -14,9 +14,10 @@ from weakref import WeakSet
 from google.protobuf.message import Message
 
 from dqlite_py.client import forks
-from dqlite_py.client.exchange import GREETING, HUNG_UP, NO_GRPC, Exchange
 from dqlite_py.client.lines import Dial, Line
 from dqlite_py.client.wire import READS, CallFailed, Interrupted, Metadata, Method, Stream
+from dqlite_py.http.grpc.client import GREETING, HUNG_UP, NO_GRPC, Exchange
+from dqlite_py.http.grpc.service import Refused
 from dqlite_py.http.h2 import frames
 
 CONNECT_MAX_S = 2.0
@@ -104,7 +105,7 @@ class Call:
                 raise self._why()
             if exchange.messages:
                 return self.decode(exchange.messages.popleft())
-            exchange.check()
+            _check_status(exchange)
         except BaseException as error:
             self._give_up(error)
             raise
@@ -120,7 +121,7 @@ class Call:
                 await self._turn(deadline_s)
             if self._why is not None:
                 raise self._why()
-            exchange.check()
+            _check_status(exchange)
             if not exchange.messages:
                 raise CallFailed("INTERNAL", "the server has answered nothing")
             response = self.decode(exchange.messages.popleft())
@@ -203,7 +204,9 @@ class Call:
 class CallWire:
     """As many connections to one server as there are calls at a time."""
 
-    def __init__(self, address: str, dial: Dial, *, secure: bool) -> None:
+    def __init__(self, address: str, dial: Dial, *, secure: bool, diagnose: bool = True) -> None:
+        """Without ``diagnose``, every failure to connect counts as temporary and is not probed."""
+        self._diagnoses = diagnose
         self._address = address
         self._dial = dial
         self._secure = secure
@@ -368,11 +371,13 @@ class CallWire:
                 line.close()
             if not isinstance(error, OSError | ValueError):  # the latter of an impossible address
                 raise
+            text = f"failed to connect to {self._address}: "
+            if not self._diagnoses:
+                raise CallFailed("UNAVAILABLE", f"{text}{error}") from None
             hung_up = isinstance(error, CUT_OFF) or str(error) == HUNG_UP
             wants_other = hung_up and await self._takes_the_other_way()
             is_members = hung_up and not wants_other
             is_members = is_members and await self._is_for_members(plain=line is None)
-            text = f"failed to connect to {self._address}: "
             if wants_other:
                 text += NO_TLS if self._secure else WANTS_TLS
             elif is_members:
@@ -414,6 +419,14 @@ class CallWire:
         finally:
             if line is not None:
                 line.close()
+
+
+def _check_status(exchange: Exchange) -> None:
+    """Raise CallFailed unless the call that has just ended succeeded."""
+    try:
+        exchange.check()
+    except Refused as refused:
+        raise CallFailed(refused.code.name, refused.text) from None
 
 
 async def _is_reusable(line: Line, exchange: Exchange) -> bool:

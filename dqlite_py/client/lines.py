@@ -21,6 +21,7 @@ from dqlite_py.client.settings import Settings
 from dqlite_py.client.wire import raise_if_callers
 
 PORT_MAX = 65535
+UNIX_HOST = "localhost"  # the name that the certificate of a Unix socket must have
 # Whether the system keeps the time of a socket. Where a long has 32 bits, a time may have 64.
 KEEPS_TIME = sys.platform == "linux" and struct.calcsize("@l") == 8
 READ_BYTES = 1 << 16  # from 128 KiB on the system is asked for new memory each time
@@ -188,9 +189,8 @@ class BlockingLine:
         self._end()
 
 
-def blocking_dial(settings: Settings) -> Dial:
-    """Return what opens blocking connections."""
-    context = tls_context(settings)
+def blocking_dial(context: ssl.SSLContext | None, *, is_unix: bool = False) -> Dial:
+    """Return a function that opens blocking connections; ``is_unix`` makes addresses paths."""
 
     async def dial(address: str, timeout_s: float, *, plain: bool = False) -> Line:
         started_s = time.monotonic()
@@ -201,10 +201,17 @@ def blocking_dial(settings: Settings) -> Dial:
             raise
 
     def connect(address: str, timeout_s: float, *, plain: bool) -> Line:
-        host, port = _parted(address)
-        connected = socket.create_connection((host, port), timeout_s)
+        if is_unix:
+            host, connected = UNIX_HOST, socket.socket(socket.AF_UNIX)
+        else:
+            host, port = _parted(address)
+            connected = socket.create_connection((host, port), timeout_s)
         try:
-            _set_up(connected)
+            if is_unix:
+                connected.settimeout(timeout_s)
+                connected.connect(address)
+            else:
+                _set_up(connected)
             if context is None or plain:
                 return BlockingLine(connected)
             return BlockingLine(context.wrap_socket(connected, server_hostname=host))
@@ -295,7 +302,8 @@ def async_dial(settings: Settings) -> Dial:
         async with asyncio.timeout(timeout_s):
             transport, protocol = await loop.create_connection(
                 lambda: asyncio.StreamReaderProtocol(reader, loop=loop),
-                *(host, port),
+                host,
+                port,
                 ssl=tls,
                 server_hostname=name,
                 happy_eyeballs_delay=NEXT_ADDRESS_S,

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from dqlite_py.client import databases, statements
 from dqlite_py.client.exceptions import (
@@ -53,12 +53,8 @@ from dqlite_py.client.wire import (
 from dqlite_py.client.write_keys import TOO_OLD, WriteKeys, fence_failed, is_stale
 from dqlite_py.pb import sql_pb2
 
-if TYPE_CHECKING:
-    import grpc
-
 T = TypeVar("T")
 Values = Sequence[Any] | Mapping[str, Any]
-Dial = Callable[[str], "grpc.Channel"]
 
 # Servers refuse requests above their limit (--max-request-bytes, 1.5 MiB unless set).
 REQUEST_MAX_BYTES = 1 << 20
@@ -765,19 +761,17 @@ def _pieces(sql: str, runs: Iterable[Values]) -> Iterator[sql_pb2.Statement]:
 
 
 # --- sessions with servers, the way to which is loaded for the first one --------------------------
-def open_session(settings: Settings, dial: Dial | None = None) -> Session:
-    """Return a session whose coroutines never suspend; ``dial`` opens channels in its own way.
+def open_session(settings: Settings, dial: Callable[[str], Wire] | None = None) -> Session:
+    """Return a session whose coroutines never suspend; ``dial`` replaces the default transport.
 
     Raises InterfaceError if a file of the settings can not be read.
     """
     if dial is not None:
-        from dqlite_py.client.channel_wire import ChannelWire  # grpcio takes its time
-
-        return Session(settings, Servers(settings, lambda address: ChannelWire(dial(address))))
+        return Session(settings, Servers(settings, dial))
     from dqlite_py.client.calls import CallWire
-    from dqlite_py.client.lines import blocking_dial
+    from dqlite_py.client.lines import blocking_dial, tls_context
 
-    line, secure = blocking_dial(settings), settings.secure
+    line, secure = blocking_dial(tls_context(settings)), settings.secure
     return Session(settings, Servers(settings, lambda at: CallWire(at, line, secure=secure)))
 
 

@@ -12,11 +12,10 @@ import hmac
 import logging
 import secrets
 import ssl
-import threading
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
@@ -36,8 +35,9 @@ from dqlite_py.cluster.tokens import Token
 from dqlite_py.config import Endpoint, TlsConfig
 from dqlite_py.config.endpoint import TCP_SCHEMES
 from dqlite_py.errors import AuthenticationFailed, StartRefused
+from dqlite_py.http.grpc.client import HUNG_UP, call_unary
 from dqlite_py.http.grpc.service import Code, Refused
-from dqlite_py.http.unary_client import HUNG_UP, ask
+from dqlite_py.loop.aside import run_in_daemon_thread
 from dqlite_py.pb import join_pb2
 from dqlite_py.records import dataclass
 from dqlite_py.system.listening import why_not
@@ -165,7 +165,7 @@ class Line:
         """Return the answer of one call; raise Refused or OSError."""
         host, port = self._endpoint.host, self._endpoint.port
         async with asyncio.timeout(timeout_s):
-            message = await ask(host, port, method, request.SerializeToString(), self._tls)
+            message = await call_unary(host, port, method, request.SerializeToString(), self._tls)
         return answer.FromString(message)
 
 
@@ -268,7 +268,8 @@ async def enrollment_status(
         failures = []
         for url in urls:
             try:
-                return await in_own_thread(partial(enrollment.call, url, token, enrollment.STATUS))
+                call = partial(enrollment.call, url, token, enrollment.STATUS)
+                return await run_in_daemon_thread(call, "join")
             except EnrollmentFailed as error:
                 if error.failure is Failure.UNSUPPORTED:
                     return None
@@ -289,8 +290,6 @@ def _refused_call(url: str, refusal: Refused) -> str:
 
 
 # --- which server to trust ------------------------------------------------------------------------
-T = TypeVar("T")
-
 NO_PIN = (
     "; give the token that `dqlite-py token` prints on a member, which names the authority, or "
     "the authority itself with --trusted-ca-file"
@@ -319,36 +318,7 @@ async def establish(endpoint: Endpoint, token: Token, own: TlsFiles) -> Trust:
     decide; nothing is trusted for being met first. Raises StartRefused when the certificate does
     not do, or the server refuses that of ``own``; OSError when it does not answer (it may yet).
     """
-    return await in_own_thread(lambda: _establish(endpoint, token, own))
-
-
-async def in_own_thread(work: Callable[[], T]) -> T:
-    """Return what ``work`` returns, or raise what it raises, without holding up the loop.
-
-    Unlike one of the loop's own threads, nobody waits for this one when the process is to end.
-    """
-    loop = asyncio.get_running_loop()
-    done: asyncio.Future[T] = loop.create_future()
-
-    def deliver(result: T | None, error: Exception | None) -> None:
-        if done.cancelled():
-            return
-        if error is None:
-            done.set_result(cast(T, result))
-        else:
-            done.set_exception(error)
-
-    def run() -> None:
-        result, raised = None, None
-        try:
-            result = work()
-        except Exception as error:  # the caller's
-            raised = error
-        with suppress(RuntimeError):  # the loop has been closed meanwhile
-            loop.call_soon_threadsafe(deliver, result, raised)
-
-    threading.Thread(target=run, name="join", daemon=True).start()
-    return await done
+    return await run_in_daemon_thread(lambda: _establish(endpoint, token, own), "join")
 
 
 def _establish(endpoint: Endpoint, token: Token, own: TlsFiles) -> Trust:
@@ -433,7 +403,7 @@ async def require_accepted(
                 "--peer-cert-file, --peer-key-file and --peer-trusted-ca-file too"
             )
         with suppress(OSError):
-            await in_own_thread(partial(_meet, endpoint, side, dialling))
+            await run_in_daemon_thread(partial(_meet, endpoint, side, dialling), "join")
 
 
 def _secure(urls: Sequence[str]) -> list[Endpoint]:

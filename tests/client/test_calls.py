@@ -17,12 +17,13 @@ import pytest
 
 from dqlite_py import client
 from dqlite_py.client.calls import CallWire
-from dqlite_py.client.exchange import Exchange
 from dqlite_py.client.lines import BlockingLine, Line
 from dqlite_py.client.wire import EXECUTE, READ, CallFailed, finish
 from dqlite_py.errors import ClusterIdMismatch, to_wire
 from dqlite_py.http.grpc import timeout
+from dqlite_py.http.grpc.client import Exchange
 from dqlite_py.http.grpc.messages import framed
+from dqlite_py.http.grpc.service import Refused
 from dqlite_py.http.h2 import frames
 from dqlite_py.http.h2.hpack import HeaderEncoder
 from dqlite_py.pb import sql_pb2
@@ -250,9 +251,9 @@ def test_answers_that_come_at_once_and_in_pieces_are_the_same() -> None:
         assert [*exchange.messages] == [answer.SerializeToString()]
     exchange.begin("/a", ())
     exchange.feed(answered(13, b"", status=b"5"))
-    with pytest.raises(CallFailed) as caught:
+    with pytest.raises(Refused) as caught:
         exchange.check()
-    assert caught.value.code == "NOT_FOUND"
+    assert caught.value.code.name == "NOT_FOUND"
     exchange.begin("/a", ())
     exchange.feed(answered(13, body))  # of the call before: it is nobody's
     assert not (exchange.ended or exchange.messages)

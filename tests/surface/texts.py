@@ -22,10 +22,7 @@ OPEN: Final = "…"
 IN_ANSWER: Final = "(answer)"  # in place of a code: the call itself succeeds
 # Raised with a code and a text, or with a reason that the JSON gateway tells as INVALID_ARGUMENT.
 _REFUSED, _MALFORMED = "Refused", "MalformedJson"
-_ASK_OTHERS: Final = {
-    PRODUCT / "http" / "unary_client.py",
-    PRODUCT / "client" / "exchange.py",
-}  # says such things of other servers
+_ASK_OTHERS: Final = {PRODUCT / "http" / "grpc" / "client.py"}  # says such things of other servers
 
 
 @dataclass(frozen=True, slots=True, order=True)

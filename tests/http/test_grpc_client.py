@@ -9,9 +9,9 @@ from contextlib import suppress
 import grpc.aio
 import pytest
 
+from dqlite_py.http.grpc.client import UNARY_RESPONSE_MAX_BYTES, call_unary
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.http.h2.hpack import HeaderEncoder
-from dqlite_py.http.unary_client import MOST_BYTES, ask
 from tests.kit import raw_h2 as h2
 
 METHOD = "/test.Echo/Say"
@@ -32,7 +32,7 @@ def answered(
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         try:
-            return await ask("127.0.0.1", port, METHOD, message)
+            return await call_unary("127.0.0.1", port, METHOD, message)
         finally:
             await server.stop(None)
 
@@ -58,7 +58,7 @@ def met(*said: bytes) -> Refused:
     async def main() -> None:
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             try:
-                await ask("127.0.0.1", server.sockets[0].getsockname()[1], METHOD, b"hello")
+                await call_unary("127.0.0.1", server.sockets[0].getsockname()[1], METHOD, b"hello")
             finally:
                 await ended.wait()
 
@@ -76,7 +76,7 @@ def test_an_answer_of_any_allowed_size_arrives_whole() -> None:
 
 def test_a_larger_one_is_refused() -> None:
     async def echo(_request: bytes, _context: grpc.aio.ServicerContext) -> bytes:
-        return bytes(MOST_BYTES + 1)
+        return bytes(UNARY_RESPONSE_MAX_BYTES + 1)
 
     with pytest.raises(Refused, match="larger than max"):
         answered(echo)
@@ -97,7 +97,7 @@ def test_a_server_that_hangs_up_is_unavailable() -> None:
     assert met().code is Code.UNAVAILABLE
     leaving = met(h2.settings(), h2.frame(h2.GOAWAY, 0, 0, bytes(8)))
     assert leaving.code is Code.UNAVAILABLE
-    assert "leaving" in leaving.text
+    assert "leaves" in leaving.text
 
 
 def test_a_server_of_another_protocol_is_unavailable() -> None:

@@ -5,12 +5,15 @@ Bytes that came go in, messages come out. Source: gRPC over HTTP2, RFC 9113.
 
 from __future__ import annotations
 
+import asyncio
+import ssl
 from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
 from struct import Struct
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from dqlite_py.client.wire import CallFailed, Metadata
 from dqlite_py.http.grpc.messages import PREFIX, Assembler, framed
 from dqlite_py.http.grpc.service import Code, Refused
 from dqlite_py.http.h2 import frames, settings
@@ -23,9 +26,13 @@ from dqlite_py.http.h2.hpack import (
     HeaderListTooLarge,
 )
 
+Metadata = Sequence[tuple[str, str]]
+
 HUNG_UP = "the server hung up"
 NO_GRPC = "the server does not speak gRPC"
 MESSAGE_MAX_BYTES = 2**31 - 1
+UNARY_RESPONSE_MAX_BYTES = 1 << 20
+_READ_BYTES = 1 << 16
 WINDOW_BYTES = 1 << 20  # that may be on their way to who reads slowly
 GREETING = (
     frames.PREFACE
@@ -34,10 +41,10 @@ GREETING = (
 )
 # gRPC over HTTP2, "Errors"; every other code is INTERNAL.
 RESETS = {
-    ErrorCode.REFUSED_STREAM: "UNAVAILABLE",
-    ErrorCode.CANCEL: "CANCELLED",
-    ErrorCode.ENHANCE_YOUR_CALM: "RESOURCE_EXHAUSTED",
-    ErrorCode.INADEQUATE_SECURITY: "PERMISSION_DENIED",
+    ErrorCode.REFUSED_STREAM: Code.UNAVAILABLE,
+    ErrorCode.CANCEL: Code.CANCELLED,
+    ErrorCode.ENHANCE_YOUR_CALM: Code.RESOURCE_EXHAUSTED,
+    ErrorCode.INADEQUATE_SECURITY: Code.PERMISSION_DENIED,
 }
 
 
@@ -64,13 +71,15 @@ def _opening(block: bytes) -> Struct:
 class Exchange:
     """The calls of one connection (`framer.FrameReceiver`); ``take`` returns what is to be sent."""
 
-    def __init__(self, host: str, *, secure: bool) -> None:
+    def __init__(self, host: str, *, secure: bool, max_bytes: int = MESSAGE_MAX_BYTES) -> None:
         self.messages: deque[bytes] = deque()
         self.ended = True  # the call; there is none yet
         self.usable = True  # for one more call
         self.why_not = ""  # why not, if it is not
         self.output = [GREETING]  # for the server
         self.unsent = bytearray()  # what its windows have no room for yet
+        self.was_reset = False  # the call ended with a stream error instead of a status
+        self._max_bytes = max_bytes
         self._host = host.encode()
         self._scheme = b"https" if secure else b"http"
         self._asked: tuple[str, Metadata] | None = None  # last
@@ -83,7 +92,7 @@ class Exchange:
         self._stream_id = -1
         self._window = self._first_window = self._stream_window = frames.DEFAULT_WINDOW_BYTES
         self._half_closes = False
-        self._failure: tuple[str, str] | None = None
+        self._failure: tuple[Code, str] | None = None
         self._consumed_bytes = 0
         self._blocks: list[bytes] = []  # of headers that the call's answer had
         self._usual: Ended | None = None  # what the last answer that ended well had
@@ -123,6 +132,7 @@ class Exchange:
         self._fields: dict[bytes, bytes] = {}
         self._blocks = []
         self._stream_window = self._first_window
+        self.was_reset = False
         self.messages.clear()
         self.unsent.clear()
         self._failure, self.ended, self._half_closes = None, False, False
@@ -157,10 +167,10 @@ class Exchange:
         self._stream_id = stream_id = self._stream_id + 2
         self._window -= counted
         head = opening.pack(
-            *(0, len(block), frames.HEADERS, frames.END_HEADERS, stream_id, block),
-            *(0, counted, frames.DATA, frames.END_STREAM, stream_id),
-            *(0, len(message)),
-        )
+            0, len(block), frames.HEADERS, frames.END_HEADERS, stream_id, block,
+            0, counted, frames.DATA, frames.END_STREAM, stream_id,
+            0, len(message),
+        )  # fmt: skip
         return head + message
 
     def repeated(self, data: bytes) -> bytes | None:
@@ -200,9 +210,9 @@ class Exchange:
                 raise Refused(Code.UNAVAILABLE, HUNG_UP)
             self._framer.feed(data)
         except Refused as refused:
-            self._fail(refused.code.name, refused.text)
+            self._fail(refused.code, refused.text)
         except (ConnectionBroken, HeaderBlockError, HeaderListTooLarge) as error:
-            self._fail("UNAVAILABLE", f"{NO_GRPC}: {error}")
+            self._fail(Code.UNAVAILABLE, f"{NO_GRPC}: {error}")
 
     def _take_whole(self, data: bytes, usual: Ended) -> bool:
         """Take an answer that has come at once, as most do; tell whether it is one.
@@ -232,9 +242,9 @@ class Exchange:
             not PREFIX.size <= counted <= frames.DEFAULT_FRAME_BYTES
             or not data.startswith(
                 opening.pack(
-                    *(0, len(headers), frames.HEADERS, frames.END_HEADERS, stream_id, headers),
-                    *(0, counted, frames.DATA, 0, stream_id),
-                    *(0, length),
+                    0, len(headers), frames.HEADERS, frames.END_HEADERS, stream_id, headers,
+                    0, counted, frames.DATA, 0, stream_id,
+                    0, length,
                 )
             )
             or not data.endswith(
@@ -243,26 +253,26 @@ class Exchange:
             or self._framer.mid_frame
             or headers not in known  # else they may mean something else by now
             or trailers not in known
-        ):
+        ):  # fmt: skip
             return None
         self._count(counted)
         return data[begins:ends]
 
     def check(self) -> None:
-        """Raise CallFailed unless the call, which has ended, ended well."""
+        """Raise Refused unless the call, which has ended, ended well."""
         if self._failure is not None:
-            raise CallFailed(*self._failure)
+            raise Refused(*self._failure)
         if self._usual is not None and self._fields is self._usual.fields:
             return
         status = self._fields.get(b"grpc-status", b"")
         if not status.isdigit():
             http_status = self._fields.get(b":status", b"none").decode("ascii", "replace")
-            code = "UNAVAILABLE" if http_status in {"429", "502", "503", "504"} else "UNKNOWN"
-            raise CallFailed(code, f"no answer of gRPC's, HTTP status {http_status}")
+            code = Code.UNAVAILABLE if http_status in {"429", "502", "503", "504"} else Code.UNKNOWN
+            raise Refused(code, f"no answer of gRPC's, HTTP status {http_status}")
         if int(status) != Code.OK:
             known = int(status) in Code.__members__.values()
             text = unquote(self._fields.get(b"grpc-message", b"").decode("ascii", "replace"))
-            raise CallFailed(Code(int(status)).name if known else "UNKNOWN", text)
+            raise Refused(Code(int(status)) if known else Code.UNKNOWN, text)
         if len(self._blocks) == 2:
             headers, trailers = self._blocks
             ending = Struct(f"{_HEAD}{len(trailers)}s")
@@ -274,7 +284,7 @@ class Exchange:
         self._count(counted)
         if stream_id == self._stream_id and not self.ended:
             if self._assembler is None:
-                self._assembler = Assembler(MESSAGE_MAX_BYTES, gzip=False)
+                self._assembler = Assembler(self._max_bytes, gzip=False)
             self.messages += self._assembler.feed(data)
             self.ended = ended
 
@@ -296,8 +306,9 @@ class Exchange:
         """The server gave a call up; after its whole answer, that is no failure."""
         if stream_id == self._stream_id and not self.ended:
             known = code in ErrorCode.__members__.values()
-            name = RESETS.get(ErrorCode(code), "INTERNAL") if known else "INTERNAL"
-            self._end(name, f"the server gave the call up ({code})")
+            self.was_reset = True
+            status = RESETS.get(ErrorCode(code), Code.INTERNAL) if known else Code.INTERNAL
+            self._end(status, f"the server gave the call up ({code})")
 
     def on_settings(self, payload: bytes) -> None:
         """Heed the window and acknowledge."""
@@ -333,7 +344,8 @@ class Exchange:
 
     def on_broken_stream(self, broken: StreamBroken) -> None:
         """Of the one call: it has failed."""
-        self._fail("INTERNAL", f"{NO_GRPC}: {broken}")
+        self.was_reset = True
+        self._fail(Code.INTERNAL, f"{NO_GRPC}: {broken}")
 
     # --- ------------------------------------------------------------------------------------
     def _pump(self) -> None:
@@ -360,11 +372,45 @@ class Exchange:
                 self.output.append(frames.window_update(self._stream_id, self._consumed_bytes))
             self._consumed_bytes = 0
 
-    def _fail(self, code: str, detail: str) -> None:
+    def _fail(self, code: Code, detail: str) -> None:
         """End the connection, and the call if there is one."""
         self.usable, self.why_not = False, detail
         if not self.ended:
             self._end(code, detail)
 
-    def _end(self, code: str, detail: str) -> None:
+    def _end(self, code: Code, detail: str) -> None:
         self._failure, self.ended = (code, detail), True
+
+
+async def call_unary(
+    host: str, port: int, path: str, request: bytes, tls: ssl.SSLContext | None = None
+) -> bytes:
+    """Make one unary call on a new connection and return the response; cancel it to give up.
+
+    Servers use this for the few calls they make themselves, such as joining, because grpcio would
+    cost them 10 MB of memory. Raises Refused with the server's status, or with UNAVAILABLE if the
+    server hangs up, resets the call or does not speak gRPC. Raises OSError if it is unreachable.
+    """
+    name = None if tls is None else host
+    exchange = Exchange(f"{host}:{port}", secure=bool(tls), max_bytes=UNARY_RESPONSE_MAX_BYTES)
+    exchange.begin(path, ())
+    exchange.send(request, last=True)
+    reader, writer = await asyncio.open_connection(host, port, ssl=tls, server_hostname=name)
+    try:
+        while not exchange.ended:
+            writer.write(exchange.take())
+            data = await reader.read(_READ_BYTES)
+            if not data and not exchange.usable:
+                raise Refused(Code.UNAVAILABLE, exchange.why_not)
+            exchange.feed(data)
+        exchange.check()
+    except Refused as refused:
+        code = Code.UNAVAILABLE if exchange.was_reset else refused.code
+        raise Refused(code, refused.text) from None
+    finally:
+        writer.transport.abort()  # a server need not respond to TLS's close_notify
+        with suppress(OSError):
+            await writer.wait_closed()
+    if len(exchange.messages) != 1:
+        raise Refused(Code.INTERNAL, f"{len(exchange.messages)} messages for one request")
+    return exchange.messages[0]
