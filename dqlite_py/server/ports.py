@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from dqlite_py.api import figures
@@ -24,12 +25,16 @@ from dqlite_py.errors import StartRefused
 from dqlite_py.http.web import BodyUnusable, WebHandler, WebRequest, WebResponse
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.loop.aside import run_in_daemon_thread
 from dqlite_py.metrics.registry import CONTENT_TYPE, Metrics
 from dqlite_py.replica.replica import Replica
 from dqlite_py.server.services import Services
 from dqlite_py.server.tls import Security
 from dqlite_py.status.contract import Parts
 from dqlite_py.status.site import StatusSite
+
+if TYPE_CHECKING:
+    from dqlite_py.api.rqlite import SqlOverHttp
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +55,7 @@ class SqlPages(PathHandler):
         self._scratch_directory = scratch_directory
         self._parts = routes, calls, callers
         self._most_message_bytes = most_bytes
+        self._loading: asyncio.Future[type[SqlOverHttp]] | None = None
         self._pages: WebHandler | None = None
 
     def serves(self, path: str) -> bool:
@@ -59,18 +65,26 @@ class SqlPages(PathHandler):
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
         """Answer one request; raise BodyUnusable if the program was replaced meanwhile."""
         if self._pages is None:
+            # The import takes 0.3 s of CPU time, for which the event loop would send no heartbeat.
+            self._loading = self._loading or run_in_daemon_thread(_import_sql_http, "import")
             try:
-                from dqlite_py.api.rqlite import SqlOverHttp
+                handler_class = await asyncio.shield(self._loading)
             except ImportError as error:
+                self._loading = None
                 log.error("SQL over HTTP can not be loaded", extra={"reason": str(error)})
                 raise BodyUnusable(503, REPLACED.format(error.name)) from error
-
-            self._pages = SqlOverHttp(
+            self._pages = self._pages or handler_class(
                 *self._parts,
                 most_message_bytes=self._most_message_bytes,
                 scratch_directory=self._scratch_directory,
             )
         await self._pages(request, response)
+
+
+def _import_sql_http() -> type[SqlOverHttp]:
+    from dqlite_py.api.rqlite import SqlOverHttp
+
+    return SqlOverHttp
 
 
 class Ports:
