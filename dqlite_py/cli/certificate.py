@@ -25,7 +25,7 @@ from dqlite_py.cluster.tokens import Token
 from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal.datadir import WITNESS_FILE
-from dqlite_py.status.wording import printable
+from dqlite_py.system.escaping import printable
 from dqlite_py.system.tls.self_signed import key_pem, replace_files
 
 F = TypeVar("F", bound=Callable[..., Any])

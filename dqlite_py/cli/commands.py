@@ -10,7 +10,7 @@ import click
 
 from dqlite_py.cli.main import COMMANDS, EXIT_REFUSED, EXIT_USAGE, collector_spared, complain
 from dqlite_py.cli.nearest import GuidedGroup
-from dqlite_py.cli.terminal import escape_controls
+from dqlite_py.system.escaping import escape_controls
 
 
 class LazyGroup(GuidedGroup):

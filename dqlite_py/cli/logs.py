@@ -19,7 +19,8 @@ from typing import Any
 
 from dqlite_py.config import ObservingConfig
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.system.log_fields import fields_of, printable, quoted, with_fields
+from dqlite_py.system.escaping import printable
+from dqlite_py.system.log_fields import fields_of, quoted, with_fields
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +35,7 @@ class LineFormatter(logging.Formatter):
         parts = [_time_of(record), record.levelname, with_fields(record)]
         if record.exc_info:
             parts.append(f"error={quoted(self.formatException(record.exc_info))}")
-        return printable(" ".join(parts))
+        return printable(" ".join(parts), as_json=True)
 
 
 class JsonFormatter(logging.Formatter):
@@ -51,7 +52,8 @@ class JsonFormatter(logging.Formatter):
         }
         if record.exc_info:
             fields["stacktrace"] = self.formatException(record.exc_info)
-        return printable(json.dumps(fields, default=str, separators=(",", ":"), ensure_ascii=False))
+        line = json.dumps(fields, default=str, separators=(",", ":"), ensure_ascii=False)
+        return printable(line, as_json=True)
 
 
 _ZAP_LEVELS = {"WARNING": "warn", "CRITICAL": "fatal"}

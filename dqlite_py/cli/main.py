@@ -13,8 +13,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from dqlite_py.cli.terminal import escape_controls
 from dqlite_py.errors import CorruptFile, DqliteError, InvalidSetting, StartRefused
+from dqlite_py.system.escaping import escape_controls
 
 STDOUT = 1
 NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EIO}

@@ -24,7 +24,7 @@ from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.survey import survey
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.status.findings import Sight, name_of
-from dqlite_py.status.wording import printable
+from dqlite_py.system.escaping import printable
 
 LINE_COLUMNS = 80
 WORD_COLUMNS = 74  # of a line that is indented and goes on

@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 from wcwidth import wcswidth
 
-from dqlite_py.status.wording import printable
+from dqlite_py.system.escaping import printable
 
 GAP: Final = 2  # blanks between columns
 INDENT: Final = 2  # of what stands below its row

@@ -46,7 +46,7 @@ from dqlite_py.cli.snapshot_options import (
 from dqlite_py.cli.snapshot_restore import restore_command
 from dqlite_py.config import parsing
 from dqlite_py.pb import admin_pb2
-from dqlite_py.status.wording import printable
+from dqlite_py.system.escaping import printable
 
 ON_DEMAND: Final = "on-demand"  # k3s's name for a snapshot that no schedule saved
 OFFLINE: Final = "offline"  # stands for the member in the name of a stopped server's snapshot

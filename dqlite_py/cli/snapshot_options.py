@@ -12,7 +12,7 @@ from dqlite_py.backup import s3
 from dqlite_py.backup.archive import SnapshotRefused
 from dqlite_py.backup.encryption import Recipients, load_identities, parse_recipients
 from dqlite_py.backup.targets import parse_time
-from dqlite_py.status.wording import printable
+from dqlite_py.system.escaping import printable
 
 FOLDER = click.option(
     "--dir",

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from dqlite_py.cli.output import line_of, width_of
 from dqlite_py.cli.sql_import import as_text
-from dqlite_py.status.wording import printable
+from dqlite_py.system.escaping import printable
 
 Row = tuple[Any, ...]
 

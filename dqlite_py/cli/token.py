@@ -19,7 +19,7 @@ from dqlite_py.config.loading import read_token
 from dqlite_py.errors import InvalidSetting, StartRefused
 from dqlite_py.journal import token_file
 from dqlite_py.journal.datadir import AUTHORITY_FILE, PKI_DIRECTORY, TOKEN_FILE
-from dqlite_py.status.wording import printable
+from dqlite_py.system.escaping import printable
 from dqlite_py.system.ownership import as_owner_of
 
 SHOWN_MAX = 3  # of the directories that may have been meant

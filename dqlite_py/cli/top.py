@@ -30,7 +30,7 @@ from dqlite_py.cli.endpoints import (
 from dqlite_py.cli.nearest import GuidedCommand
 from dqlite_py.cli.output import GAP, line_of, width_of
 from dqlite_py.pb.admin_pb2 import OverviewRequest, OverviewResponse
-from dqlite_py.status.wording import printable
+from dqlite_py.system.escaping import printable
 
 OVERVIEW: Final = "/dqlite.v1.Admin/Overview"
 BARS: Final = "▁▂▃▄▅▆▇█"

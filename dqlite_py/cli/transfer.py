@@ -25,8 +25,8 @@ from dqlite_py.cli.endpoints import (
     told_members,
 )
 from dqlite_py.cli.nearest import GuidedGroup
-from dqlite_py.cli.terminal import escape_controls
 from dqlite_py.pb import rpc_pb2
+from dqlite_py.system.escaping import escape_controls
 from dqlite_py.transfer import (
     etcd_file,
     keyspace,

@@ -6,7 +6,8 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from dqlite_py.pb.admin_pb2 import BackupDestination, DescribeResponse
-from dqlite_py.status.wording import duration_of, printable
+from dqlite_py.status.wording import duration_of
+from dqlite_py.system.escaping import printable
 
 CHECK_ACCESS: Final = "check that the destination is reachable, writable and not full"
 CHECK_STALL: Final = "check that the destination responds and that the cluster has a leader"

@@ -21,8 +21,8 @@ from dqlite_py.status.wording import (
     NOBODY_LISTENS,
     UNREACHED,
     date_of,
-    printable,
 )
+from dqlite_py.system.escaping import printable
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,15 +5,12 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Final
 
+from dqlite_py.system.escaping import printable as printable
+
 NOBODY_LISTENS: Final = "nothing listens there, so it is down or still starting"
 NO_CONNECTION: Final = "no connection"
 NO_SUCH_HOST: Final = "no such host"
 UNREACHED: Final = "the others can not reach it"
-
-
-def printable(text: str) -> str:
-    """Return ``text`` with an escape for each character that is none to look at."""
-    return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in text)
 
 
 def date_of(unix_s: int) -> str:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from typing import Any, Final
+
+from dqlite_py.system.escaping import printable
 
 # What every record has by itself.
 _BUILT_IN: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
@@ -26,15 +27,8 @@ def quoted(value: Any) -> str:
     text = str(value)
     if text and text.isprintable() and not any(character in text for character in ' "='):
         return text
-    escaped = printable(text.replace("\\", "\\\\").replace('"', '\\"'))
+    escaped = printable(text.replace("\\", "\\\\").replace('"', '\\"'), as_json=True)
     return f'"{escaped}"'
-
-
-def printable(text: str) -> str:
-    """Replace line breaks, terminal controls and other unprintable characters by JSON escapes."""
-    if text.isprintable():
-        return text
-    return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in text)
 
 
 class FieldsTold(logging.Handler):
