@@ -1,7 +1,7 @@
 """A Raft-replicated SQLite that serves the etcd v3 API, and SQL to applications.
 
-``dqlite_py.connect`` and PEP 249's other names are those of ``dqlite_py.client``, ``Node`` is that
-of ``dqlite_py.embedded``.
+``dqlite_py.connect`` and the other PEP 249 names come from ``dqlite_py.client``. ``Node`` comes
+from ``dqlite_py.embedded``.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from dqlite_py.client import *  # noqa: F403
     from dqlite_py.embedded import Node as Node
 
-# Loaded when first asked for: every server imports this package, and none needs the driver.
+# Imported on first access, because every server imports this package and none needs the driver.
 DRIVER = {
     "BINARY", "DATETIME", "NUMBER", "PARSE_COLNAMES", "PARSE_DECLTYPES", "ROWID", "STRING",
     "AsyncConnection", "AsyncCursor", "Binary",

@@ -1,4 +1,4 @@
-"""``python -m dqlite_py`` is the console script ``dqlite-py``."""
+"""Entry point for ``python -m dqlite_py``, which is equivalent to the ``dqlite-py`` script."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""CRC-32 by the extra ``speed``, in a fifth of zlib's time, or by zlib: both give the same."""
+"""CRC-32 from the optional ``speed`` extra, which is five times as fast, or else from zlib."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The one exception tree. Data lives in fields; texts for clients live in ``api.status``.
+"""The package's exception tree. Errors carry data in fields; ``api.error_codes`` has their texts.
 
-Three questions decide where a class stands: may the request have happened (``OutcomeUnknown``),
-is it the caller's fault (``RequestRefused``), must the process stop (``Fatal``).
+A class belongs under ``OutcomeUnknown`` if the request may have taken effect, under
+``RequestRefused`` if it certainly did not, and under ``Fatal`` if the process must stop.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from typing import Any, ClassVar
 
 
 class DqliteError(Exception):
-    """Root of all errors of this package.
+    """Base class of all errors of this package.
 
-    ``FIELDS`` names the constructor's keyword arguments, kept as attributes, so that an error can
-    travel between members and be rebuilt with the same class and data.
+    ``FIELDS`` names the constructor's keyword arguments, which are stored as attributes. An error
+    can therefore be sent to another member and rebuilt there with the same class and data.
     """
 
     FIELDS: ClassVar[tuple[str, ...]] = ()
@@ -50,11 +50,11 @@ def from_wire(data: list[Any]) -> DqliteError:
 
 # --- the process must stop ---------------------------------------------------------------------
 class Fatal(DqliteError):
-    """The replica must stop and say so: its disk or its own invariants can not be trusted."""
+    """The replica must stop, because its disk or its own invariants cannot be trusted."""
 
 
 class CorruptFile(Fatal):
-    """A file is damaged in a way that a crash can not explain. The operator must act."""
+    """A file is damaged in a way that a crash cannot explain. The operator must act."""
 
     FIELDS: ClassVar[tuple[str, ...]] = ("path", "detail")
     path: str
@@ -62,7 +62,7 @@ class CorruptFile(Fatal):
 
 
 class DamagedPage(CorruptFile):
-    """A page of a database file is not what was written there; ``page`` counts from 1."""
+    """A page of a database file does not match its checksum. ``page`` counts from 1."""
 
     FIELDS = ("path", "detail", "page")
     page: int
@@ -82,7 +82,7 @@ class NewerFormat(Fatal):
 
 
 class DiskFailed(Fatal):
-    """The operating system reported an error while reading or writing; nothing after it is safe."""
+    """The operating system reported a read or write error, so it is not safe to continue."""
 
     FIELDS = ("path", "detail")
     path: str
@@ -106,30 +106,30 @@ def disk_failure(path: str, error: OSError) -> DiskFailed:
 
 
 class InvariantBroken(Fatal):
-    """The program contradicts itself; going on could lose data."""
+    """An internal invariant is violated. This is a bug, and continuing could lose data."""
 
     FIELDS = ("detail",)
 
 
 class StartRefused(DqliteError):
-    """The server does not start; ``reason`` is one line saying why and what to do."""
+    """The server cannot start. ``reason`` is one line with the cause and the remedy."""
 
     FIELDS = ("reason",)
     reason: str
 
     def __str__(self) -> str:
-        return self.reason  # the last line that a program sees whose own member does not start
+        return self.reason  # readable as the last line of an embedding program's traceback
 
 
 class DataOutOfStep(Fatal, StartRefused):
-    """This member's data is not of one piece with the cluster's: old copies were put back.
+    """This member's data is inconsistent with the cluster's, because old copies were restored.
 
-    No defect of the program: the operator must act, as ``reason`` says.
+    This is not a bug. The operator must act as ``reason`` describes.
     """
 
 
 class NoSoundCopy(Fatal, StartRefused):
-    """A database file is damaged, and no other member has one to replace it."""
+    """A database file is damaged, and no other member has an intact copy to repair it from."""
 
 
 class DataDirInUse(StartRefused):
@@ -137,7 +137,7 @@ class DataDirInUse(StartRefused):
 
 
 class InvalidSetting(DqliteError):
-    """A setting of the command line, the environment or the configuration file is wrong."""
+    """A setting from the command line, the environment or the configuration file is invalid."""
 
     FIELDS = ("setting", "reason")
     setting: str
@@ -145,9 +145,9 @@ class InvalidSetting(DqliteError):
 
 
 class MalformedJson(DqliteError):
-    """The text is no JSON, or not that of the message it stands for; ``reason`` says where.
+    """A request body is not JSON, or does not match its message type. ``reason`` says where.
 
-    Only the JSON gateway meets it, before there is a request.
+    Only the JSON gateway raises it, before a request exists.
     """
 
     FIELDS = ("reason",)
@@ -156,15 +156,15 @@ class MalformedJson(DqliteError):
 
 # --- the request may or may not have happened --------------------------------------------------
 class OutcomeUnknown(DqliteError):
-    """The request may happen, or have happened; only the caller can decide whether to repeat it."""
+    """The request may or may not take effect. Only the caller can decide whether to retry it."""
 
 
 class LeaderChanged(OutcomeUnknown):
-    """Leadership moved while the request was under way."""
+    """The leader changed while the request was in flight."""
 
 
 class RequestTimeout(OutcomeUnknown):
-    """No answer within the server's own limit."""
+    """The request did not complete within the server's timeout."""
 
 
 class ConnectionLost(OutcomeUnknown):
@@ -176,28 +176,28 @@ class ServerStopped(OutcomeUnknown):
 
 
 class TransferTimeout(OutcomeUnknown):
-    """Leadership was not taken over in time; the transfer may still happen."""
+    """The leadership transfer did not complete in time, but it may still happen."""
 
 
 class PeerFailed(OutcomeUnknown):
-    """The other member answered with an error this version does not know."""
+    """Another member responded with an error that this version does not know."""
 
     FIELDS = ("detail",)
     detail: str
 
 
 class SnapshotDamaged(OutcomeUnknown):
-    """A snapshot arrived with other bytes than its sender once read; it must be made anew."""
+    """A received snapshot differs from what its sender read, and must be created again."""
 
     FIELDS = ("detail",)
 
 
 # --- the request certainly did not happen ------------------------------------------------------
 class RequestRefused(DqliteError):
-    """The request had no effect.
+    """The request was rejected and had no effect.
 
-    ``MAY_BE_STALE`` marks refusals that a leader decides from its applied state alone, without a
-    log entry. They count only after a read barrier, see ``replica.routing.Router._recheck``.
+    ``MAY_BE_STALE`` marks rejections that a leader decides from its applied state alone, without a
+    log entry. The replica's router returns them only after a read barrier has confirmed the leader.
     """
 
     MAY_BE_STALE: ClassVar[bool] = False
@@ -212,23 +212,23 @@ class NotLeader(RequestRefused):
 
 
 class TooManyRequests(RequestRefused):
-    """A bounded queue is full."""
+    """The server is overloaded: a bounded queue is full."""
 
 
 class RequestTooLarge(RequestRefused):
-    """The request, or the pages it would change, exceed the limit."""
+    """The request, or the pages that it would change, exceed the size limit."""
 
 
 class NotRead(RequestRefused):
-    """The client has not read what it asked for; the server has let go of it."""
+    """The client did not read its response in time, so the server discarded the rest."""
 
 
 class CopyRefused(RequestRefused):
-    """The disk has no room for a copy of the database."""
+    """The disk has too little free space for a copy of the database."""
 
 
 class BatchTooLarge(RequestRefused):
-    """Requests executed together change more pages than one entry may hold; try fewer at once."""
+    """A batch of requests changes more pages than one log entry may hold. Retry with fewer."""
 
 
 class StatementFailed(RequestRefused):
@@ -244,43 +244,43 @@ class DatabaseNotFound(RequestRefused):
 
 
 class DatabaseExists(RequestRefused):
-    """The name is taken."""
+    """A database with this name already exists."""
 
     MAY_BE_STALE = True
 
 
 class InvalidDatabaseName(RequestRefused):
-    """No database can have this name."""
+    """The name is not valid for a database."""
 
 
 class TooManyDatabases(RequestRefused):
-    """The cluster has as many databases as it may have."""
+    """The cluster has reached the maximum number of databases."""
 
     MAY_BE_STALE = True
 
 
 class TransactionEnded(RequestRefused):
-    """It is rolled back: by an error of SQLite, by its leader's end, or because others waited."""
+    """The transaction was rolled back by an SQLite error, a leader change or an idle timeout."""
 
 
 class EmptyKey(RequestRefused):
-    """A key is required."""
+    """The request has an empty key."""
 
 
 class KeyNotFound(RequestRefused):
-    """ignore_value or ignore_lease on an absent key, or an operation without a request."""
+    """A put uses ignore_value or ignore_lease on a missing key, or an operation is empty."""
 
 
 class ValueProvided(RequestRefused):
-    """ignore_value together with a value."""
+    """A put sets ignore_value and also has a value."""
 
 
 class LeaseProvided(RequestRefused):
-    """ignore_lease together with a lease."""
+    """A put sets ignore_lease and also has a lease."""
 
 
 class TooManyOps(RequestRefused):
-    """More operations in a transaction than allowed."""
+    """A transaction has more operations than the limit allows."""
 
 
 class DuplicateKey(RequestRefused):
@@ -288,7 +288,7 @@ class DuplicateKey(RequestRefused):
 
 
 class InvalidSortOption(RequestRefused):
-    """Unknown sort order or target."""
+    """A range request has an unknown sort order or sort target."""
 
 
 class InvalidClientApiVersion(RequestRefused):
@@ -296,65 +296,65 @@ class InvalidClientApiVersion(RequestRefused):
 
 
 class Compacted(RequestRefused):
-    """The revision asked for has been compacted."""
+    """The requested revision has been compacted."""
 
 
 class FutureRevision(RequestRefused):
-    """The revision asked for does not exist yet."""
+    """The requested revision does not exist yet."""
 
 
 class StreamedOrder(RequestRefused):
-    """RangeStream sends keys in their own order only."""
+    """RangeStream supports only ascending key order."""
 
 
 class StreamedFilter(RequestRefused):
-    """RangeStream has no filters by revision."""
+    """RangeStream does not support revision filters."""
 
 
 class WatchCanceled(RequestRefused):
-    """A watch that a call rests on was refused or cancelled."""
+    """A watch that the call depends on was rejected or cancelled."""
 
 
 class SessionExpired(RequestRefused):
-    """The lease of a contender ended while it stood in line, and its key with it."""
+    """A client's lease expired while it waited for a lock or an election, which deleted its key."""
 
 
 class ElectionNoLeader(RequestRefused):
-    """Nobody leads."""
+    """The election has no leader."""
 
 
 class ElectionNotLeader(RequestRefused):
-    """The key given is not, or no longer, that of a candidate."""
+    """The given leader key does not belong to a current candidate of the election."""
 
 
 class LeaderKeyMissing(RequestRefused):
-    """A leader's request says nothing of its leadership."""
+    """An election request lacks the leader key that it requires."""
 
 
 class NoSpace(RequestRefused):
-    """The database quota is used up."""
+    """The database has reached its quota."""
 
 
 class LeaseNotFound(RequestRefused):
-    """No such lease."""
+    """The lease does not exist."""
 
 
 class LeaseExists(RequestRefused):
-    """The lease id is taken."""
+    """A lease with this id already exists."""
 
 
 class LeaseTtlTooLarge(RequestRefused):
-    """TTL above nine billion seconds."""
+    """The lease's TTL exceeds nine billion seconds."""
 
 
 class MemberNotFound(RequestRefused):
-    """No such member."""
+    """The member does not exist."""
 
     MAY_BE_STALE = True
 
 
 class MemberExists(RequestRefused):
-    """The member id is taken."""
+    """A member with this id already exists."""
 
     MAY_BE_STALE = True
 
@@ -366,25 +366,25 @@ class PeerUrlExists(RequestRefused):
 
 
 class MemberBadUrls(RequestRefused):
-    """Peer URLs that are not URLs."""
+    """The member's peer URLs are invalid."""
 
 
 class MemberNotEnoughStarted(RequestRefused):
-    """The change would leave the started voters without quorum."""
+    """The membership change would leave too few started voters for a quorum."""
 
 
 class MemberNotLearner(RequestRefused):
-    """Only a learner can be promoted."""
+    """The member cannot be promoted, because it is not a learner."""
 
     MAY_BE_STALE = True
 
 
 class LearnerNotReady(RequestRefused):
-    """The learner has not caught up."""
+    """The learner cannot be promoted, because it has not caught up with the leader."""
 
 
 class TooManyLearners(RequestRefused):
-    """The cluster has as many learners as it may have."""
+    """The cluster has reached the maximum number of learners."""
 
     MAY_BE_STALE = True
 
@@ -398,7 +398,7 @@ class ConfChangeInProgress(RequestRefused):
 
 
 class BadLeaderTransferee(RequestRefused):
-    """The transfer target is not a voter."""
+    """The target of a leadership transfer is not a voter."""
 
 
 class UnknownAction(RequestRefused):
@@ -406,19 +406,19 @@ class UnknownAction(RequestRefused):
 
 
 class WrongDowngradeVersion(RequestRefused):
-    """The version to go back to is no version."""
+    """The target of a downgrade is not a valid version string."""
 
 
 class InvalidDowngradeTarget(RequestRefused):
-    """Only one minor version can be gone back."""
+    """The target of a downgrade is not the previous minor version."""
 
 
 class DowngradeInProgress(RequestRefused):
-    """A downgrade has been begun and not been cancelled."""
+    """A downgrade is already in progress."""
 
 
 class UnknownService(RequestRefused):
-    """The health of a service that this server does not have was asked for."""
+    """A health check names a service that this server does not have."""
 
 
 class NotSupportedForLearner(RequestRefused):
@@ -426,11 +426,11 @@ class NotSupportedForLearner(RequestRefused):
 
 
 class NotCapable(RequestRefused):
-    """This member's version does not know the request."""
+    """This member's version does not support the request."""
 
 
 class CorruptCluster(RequestRefused):
-    """The CORRUPT alarm is raised."""
+    """The request is rejected because the CORRUPT alarm is active."""
 
 
 class ClusterIdMismatch(RequestRefused):
@@ -438,23 +438,23 @@ class ClusterIdMismatch(RequestRefused):
 
 
 class PeerUnreachable(RequestRefused):
-    """No connection to the peer, and nothing was sent."""
+    """There is no connection to the peer, so nothing was sent."""
 
 
 class AuthenticationFailed(RequestRefused):
-    """The other side does not know the cluster's secret."""
+    """The remote side of a connection could not prove that it knows the cluster's secret."""
 
     FIELDS = ("detail",)
     detail: str
 
 
 class ReadInterrupted(DqliteError):
-    """A read was interrupted by a rollback or a checkpoint and may be run again."""
+    """A rollback or a checkpoint interrupted a read, which can be retried."""
 
 
 class ReadOvertaken(RequestRefused):
-    """A read was interrupted again and again: too much is written for one that takes so long."""
+    """A long read was interrupted on every retry, because the write rate is too high."""
 
 
 class ReadersBusy(DqliteError):
-    """Readers or a checkpoint are still at work; they have been interrupted: try again soon."""
+    """Readers or a checkpoint are still running. They have been interrupted, so retry soon."""

@@ -1,1 +1,1 @@
-"""Who may do what: users, roles, permissions, and the tokens by which clients are known."""
+"""Authentication and authorization: users, roles, permissions and login tokens."""

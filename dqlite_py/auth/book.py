@@ -1,4 +1,4 @@
-"""What is known of users: by the leader's writer ahead of commit, and by everybody as committed."""
+"""The in-memory auth state: the leader's speculative copy and every member's committed copy."""
 
 from __future__ import annotations
 
@@ -12,50 +12,51 @@ from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import Session
 
-WAIT_S = 7.0  # as long as a request may take with etcd's default election timeout
+WAIT_S = 7.0  # etcd's request timeout at its default election timeout
 
 
 class AuthBook:
-    """Two states: the writer's, which runs ahead and may be rolled back, and the committed one.
+    """Caches users and roles twice: the writer's speculative state, and the committed state.
 
-    The committed state follows the notes of applied batches. Where the writer of that batch is
-    this member the state is at hand; elsewhere it is *stale* from the moment the note is applied
-    until it has been read from the tables, and who needs it waits for that.
+    The writer's state runs ahead of the commit and may be rolled back. The committed state follows
+    the auth version in the metadata of applied entries. If this member wrote the entry, it already
+    has the new state. Otherwise the committed state is *stale* until it has been reloaded from the
+    tables, and callers of ``committed_state`` wait for the reload.
     """
 
     def __init__(self) -> None:
-        # The writer's.
+        # Speculative state, used only by the writer.
         self.writing = AuthState()
-        self.told = self.writing  # what the last note told of
-        self._prepared: dict[bytes, AuthState] = {}  # by version, until the note is applied
-        # Committed, the event loop's.
-        self.state = AuthState()  # the newest that is known here; it may be stale
-        self.is_off = True  # nobody is asked who he is: for sure, so a stale state does not say so
-        self._serial = 0  # counts the notes that changed it
+        self.told = self.writing  # the state whose version was last put in an entry
+        self._prepared: dict[bytes, AuthState] = {}  # by version, until the entry is applied
+        # Committed state, used only on the event loop.
+        self.state = AuthState()  # the newest that this member has loaded; it may be stale
+        self.is_off = True  # true only if certain, so it is false while the state is stale
+        self._serial = 0  # counts applied changes and reloads
         self._stale = False
-        self._news = asyncio.Event()  # there is something to load
+        self._news = asyncio.Event()  # set while the state is stale
         self._fresh = asyncio.Event()
         self._fresh.set()
         self._changed_here = asyncio.Event()
         self._listeners: list[Callable[[], None]] = []
-        # An ordered set. Each is called with every new committed state: see ``grants.Grant``.
+        # An ordered set of callbacks for each new committed state; see ``grants.RevocableGrant``.
         self.observers: dict[Callable[[AuthState], None], None] = {}
 
     # --- writer --------------------------------------------------------------------------------
     def open(self, session: Session) -> None:
-        """Create the tables if absent and take the writer's state from them."""
+        """Create the auth tables if they are missing, and load the writer's state from them."""
         tables.create(session)
         self.writing = self.told = tables.load(session)
         self._prepared = {}
 
     def change(self, session: Session, request: object) -> None:
-        """Make a change of users or roles; see ``changes.change``."""
+        """Apply a change of users or roles to the writer's state; see ``tables.apply_change``."""
         self.writing = tables.change(session, self.writing, request)
 
     def log_in(self, session: Session, caller: Caller | None, sha256: bytes) -> None:
-        """Store a token for the caller, whose password was right at the caller's revision.
+        """Store a login token for the caller, whose password was verified at ``caller.revision``.
 
-        Raises AuthNotEnabled, or AuthOldRevision if that may not be so any more.
+        Raises AuthNotEnabled, or AuthOldRevision if users or roles have changed since then.
         """
         if not self.writing.enabled:
             raise AuthNotEnabled
@@ -64,7 +65,7 @@ class AuthBook:
         tables.add_token(session, sha256, caller.name)
 
     def note(self) -> bytes | None:
-        """Return the version of the state after this batch if it changed; starts the next."""
+        """End a batch: return the auth version for its entry metadata, or None if unchanged."""
         state = self.writing
         if state is self.told:
             return None
@@ -73,27 +74,27 @@ class AuthBook:
 
     # --- loop ----------------------------------------------------------------------------------
     def applied(self, version: bytes) -> None:
-        """A batch that ended with this version is committed."""
+        """Handle a committed batch that changed the auth state to ``version``."""
         self._serial += 1
         prepared = self._prepared.pop(version, None)
         if prepared is not None:
             self._take(prepared)
         elif version != self.state.version:
             self._tell()
-            self._changed_here.clear()  # not before this one is known too
+            self._changed_here.clear()  # ``wait_for_change`` must wait for this state too
             self._stale, self.is_off = True, False
             self._fresh.clear()
             self._news.set()
 
     def reloaded(self, session: Session) -> None:
-        """Take the committed state from the tables, after start-up or snapshot install."""
+        """Load the committed state from the tables, after startup or a snapshot install."""
         self._serial += 1
         self._take(tables.load(session))
 
     async def known(self) -> AuthState:
         """Return the committed state, once it is as new as the last applied batch.
 
-        Raises RequestTimeout if it can not be read for long.
+        Raises RequestTimeout if the reload takes longer than ``RELOAD_TIMEOUT_S``.
         """
         if self._stale:
             try:
@@ -105,21 +106,21 @@ class AuthBook:
         return self.state
 
     async def wanted(self) -> int:
-        """Return when the state is stale, and what ``loaded`` must be told with what was read."""
+        """Wait until the committed state is stale; return the counter for ``finish_reload``."""
         await self._news.wait()
         return self._serial
 
     def loaded(self, serial: int, state: AuthState) -> None:
-        """Take a committed state that was read after ``wanted`` had returned ``serial``."""
+        """Install a reloaded state, unless it changed again since ``wait_until_stale`` returned."""
         if serial == self._serial and self._stale:
             self._take(state)
 
     def subscribe(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` in the very step in which a change is applied; `changed` follows."""
+        """Call ``callback`` synchronously whenever an auth change is applied, before any reload."""
         self._listeners.append(callback)
 
     async def changed(self) -> None:
-        """Return once the state has changed since the last time and is known; for one caller."""
+        """Wait until the state has changed since the last call and is loaded. One waiter only."""
         while not self._changed_here.is_set():
             await self._changed_here.wait()
         self._changed_here.clear()
@@ -141,5 +142,5 @@ class AuthBook:
 
 
 def log_in_request(name: str, sha256: bytes) -> rpc.AuthenticateRequest:
-    """Return the command by which a member stores the token that it has made for a user."""
+    """Return the replicated command that stores the hash of a user's new login token."""
     return rpc.AuthenticateRequest(name=name, password=sha256.hex())

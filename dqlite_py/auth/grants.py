@@ -80,7 +80,7 @@ class Grant:
 async def until_revoked(
     book: AuthBook, caller: Caller | None, require: Requirement
 ) -> AsyncIterator[None]:
-    """Cancel the block and raise PermissionDenied when its `Grant` is revoked."""
+    """Cancel the block and raise PermissionDenied if the caller loses the required permission."""
     scope = asyncio.timeout(None)
     try:
         async with scope:

@@ -46,7 +46,7 @@ class Passwords:
         self._executor: ThreadPoolExecutor | None = None  # exists only while there is work
 
     async def hashed(self, password: str) -> str:
-        """Return base64 of the hash of a new password; raise PasswordTooLong above 72 bytes."""
+        """Return a new password's bcrypt hash in base64. Raises PasswordTooLong above 72 bytes."""
         plain = password.encode()
         if len(plain) > MAX_PASSWORD_BYTES:
             raise PasswordTooLong
@@ -78,7 +78,7 @@ class Passwords:
         return False
 
     def _hash(self, plain: bytes) -> bytes:
-        import bcrypt  # most clusters have no users
+        import bcrypt  # imported lazily, because most clusters have no users
 
         return bcrypt.hashpw(plain, bcrypt.gensalt(self._cost, b"2a"))
 
@@ -96,7 +96,7 @@ class Passwords:
         return await asyncio.shield(running)
 
     def _pause(self, began_s: float, _finished: object) -> None:
-        """Free the slot; in a flood on a busy machine, only after a pause."""
+        """Release the slot. During a login flood on a busy machine, wait before releasing it."""
         if self._queue.waiting > _UNTHROTTLED_WAITING and THROTTLE.note_work():
             pause_s = THROTTLE.pause_s(monotonic() - began_s)
             asyncio.get_running_loop().call_later(pause_s, self._release)
@@ -136,5 +136,5 @@ def _matches(stored: bytes, plain: bytes) -> bool:
 
     try:
         return bcrypt.checkpw(plain, stored)
-    except ValueError:  # no hash at all: a user without a password
+    except ValueError:  # not a valid hash: the user has no password
         return False

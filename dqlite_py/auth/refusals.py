@@ -1,6 +1,6 @@
-"""Why a request about, or by, a user is refused.
+"""Errors of authentication, authorization and user management.
 
-Part of the tree in ``errors``; a module of its own because only authentication raises them.
+They are part of the exception tree in ``dqlite_py.errors``, but only auth code raises them.
 """
 
 from __future__ import annotations
@@ -9,73 +9,73 @@ from dqlite_py.errors import RequestRefused
 
 
 class AuthRefusal(RequestRefused):
-    """The request had no effect because of who asked, or of what it asked about users."""
+    """Base class of auth errors: the request was rejected and had no effect."""
 
 
 class RootUserNotExist(AuthRefusal):
-    """Authentication can not be enabled without a user root."""
+    """Authentication cannot be enabled, because the user root does not exist."""
 
 
 class RootRoleNotExist(AuthRefusal):
-    """Authentication can not be enabled unless user root has the role root."""
+    """Authentication cannot be enabled, because the user root lacks the role root."""
 
 
 class UserAlreadyExists(AuthRefusal):
-    """The user's name is taken."""
+    """A user with this name already exists."""
 
 
 class UserEmpty(AuthRefusal):
-    """A user is needed: none is named, or the call says nothing of who makes it."""
+    """The request has an empty user name, or carries no credentials."""
 
 
 class UserNotFound(AuthRefusal):
-    """No such user."""
+    """The user does not exist."""
 
 
 class RoleAlreadyExists(AuthRefusal):
-    """The role's name is taken."""
+    """A role with this name already exists."""
 
 
 class RoleNotFound(AuthRefusal):
-    """No such role."""
+    """The role does not exist."""
 
 
 class RoleEmpty(AuthRefusal):
-    """A role is needed and none is named."""
+    """The request has an empty role name."""
 
 
 class WrongPassword(AuthRefusal):
-    """No such user, or the password is not that user's."""
+    """The password is wrong, or the user does not exist."""
 
 
 class NoPasswordUser(AuthRefusal):
-    """A password was given for a user that has none."""
+    """A password was given for a user that was created without one."""
 
 
 class PasswordTooLong(AuthRefusal):
-    """bcrypt looks at 72 bytes only, so that a longer password would be cut in silence."""
+    """The password is longer than 72 bytes, which bcrypt would silently truncate."""
 
 
 class PermissionNotGiven(AuthRefusal):
-    """A permission is needed and none is given."""
+    """A request to grant a permission does not contain one."""
 
 
 class PermissionDenied(AuthRefusal):
-    """The user may not do this."""
+    """The user lacks the permission for this request."""
 
     MAY_BE_STALE = True
 
 
 class RoleNotGranted(AuthRefusal):
-    """The user does not have the role that should be taken away."""
+    """The role cannot be revoked, because the user does not have it."""
 
 
 class PermissionNotGranted(AuthRefusal):
-    """The role does not have the permission that should be taken away."""
+    """The permission cannot be revoked, because the role does not have it."""
 
 
 class AuthNotEnabled(AuthRefusal):
-    """Nobody can log in while authentication is off."""
+    """A client tried to log in while authentication is disabled."""
 
 
 class InvalidAuthToken(AuthRefusal):
@@ -83,12 +83,12 @@ class InvalidAuthToken(AuthRefusal):
 
 
 class InvalidAuthManagement(AuthRefusal):
-    """The change would lock everybody out, or the range of keys holds none."""
+    """The change would lock out the root user, or the permission's key range is empty."""
 
 
 class AuthOldRevision(AuthRefusal):
-    """Users or roles have changed since the caller was looked at."""
+    """Users or roles have changed since the caller was authenticated."""
 
 
 class VerifyOnlyKey(AuthRefusal):
-    """This member has only a public key, so it can not sign a token."""
+    """This member has only a public key, so it cannot sign a token."""

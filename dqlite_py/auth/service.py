@@ -1,4 +1,4 @@
-"""The Auth service, who makes a call, and whether a password is right."""
+"""etcd's Auth service: login, identification of callers, and management of users and roles."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ from dqlite_py.replica.contract import ReplicaPort
 from dqlite_py.system.audit import UNKNOWN_USER, AuditLog, Outcome
 
 LOGIN_BYTES_MAX = 4096  # a password has 72 bytes at most
-MOST_ATTEMPTS = 10  # to log in while users and roles keep changing
+MOST_ATTEMPTS = 10  # a login is retried if users or roles change during it
 RELOAD_PAUSE_S = 0.05
-TOKEN_KEYS = ("token", "authorization")  # metadata, in the order in which they are looked at
+TOKEN_KEYS = ("token", "authorization")  # gRPC metadata, in order of precedence
 BEARER = "bearer "
 GATEWAY_MARK = "grpcgateway-accept"
 
 
 class AuthService:
-    """Logs clients in, tells who makes a call, and changes users and roles.
+    """Logs clients in, identifies the caller of a request, and manages users and roles.
 
-    Changes go through the log, where the leader checks who makes them against the state on which
-    they are executed. Reads are linearizable. Every method raises an AuthRefusal, or what the
-    replica raises. Of the header only the revision is set.
+    Changes go through the Raft log, and the leader authorizes each against the state on which it
+    executes. Reads are linearizable. Every method may raise an AuthRefusal or an error of the
+    replica. Only the revision is set in response headers.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class AuthService:
         *,
         trusts_certificates: bool = False,
     ) -> None:
-        """``trusts_certificates``: the common name of a client's certificate may be its user."""
+        """With ``trusts_certificates``, a client certificate's common name identifies a user."""
         self.book = book
         self.audit = AuditLog()
         self._replica = replica
@@ -77,13 +77,14 @@ class AuthService:
             except (errors.RequestRefused, errors.OutcomeUnknown, errors.ReadInterrupted):
                 await asyncio.sleep(RELOAD_PAUSE_S)
 
-    # --- who makes a call ----------------------------------------------------------------------
+    # --- identifying callers ----------------------------------------------------------------------
     async def caller(
         self, metadata: Mapping[str, str | bytes], certificate_name: str | None
     ) -> Caller | None:
-        """Return who makes a call, None if it does not say or authentication is off.
+        """Return the caller of a request; None without credentials or with authentication off.
 
-        A token goes before the name in a verified client certificate. Raises InvalidAuthToken.
+        A token takes precedence over the name in a verified client certificate. Raises
+        InvalidAuthToken.
         """
         state = await self.book.known()
         if not state.enabled:
@@ -98,9 +99,10 @@ class AuthService:
     def certificate_user(
         self, metadata: Mapping[str, str | bytes], certificate_name: str | None
     ) -> str | None:
-        """Return the user that a verified client certificate names, None if it does not count.
+        """Return the user that a verified client certificate names, or None if it is not trusted.
 
-        Never for a gateway's call: the certificate is the gateway's own (etcd behaviour).
+        A request through a gateway is never trusted, because the certificate is the gateway's own
+        (etcd behaviour).
         """
         trusted = self._trusts_certificates and GATEWAY_MARK not in metadata
         return certificate_name or None if trusted else None
@@ -136,7 +138,7 @@ class AuthService:
                 raise AuthNotEnabled
             user = state.users.get(request.name)
             if request.ByteSize() > LOGIN_BYTES_MAX + (0 if user is None else len(request.name)):
-                raise WrongPassword  # it would hold its memory in the queue of password checks
+                raise WrongPassword  # an oversized request would hold memory while it is queued
             if user is not None and user.no_password:
                 raise NoPasswordUser
             stored = None if user is None else user.password
@@ -155,7 +157,7 @@ class AuthService:
 
     # --- changes -------------------------------------------------------------------------------
     async def change(self, request: Any, caller: Caller | None) -> Any:
-        """Make a change of users or roles; durable on a quorum when answered."""
+        """Change users or roles. The change is durable on a quorum when this returns."""
         return await self._commands.change(request, caller)
 
     async def user_add(
@@ -171,10 +173,10 @@ class AuthService:
     async def user_change_password(
         self, request: rpc.AuthUserChangePasswordRequest, caller: Caller | None
     ) -> rpc.AuthUserChangePasswordResponse:
-        """Change a password; the user's tokens end.
+        """Change a user's password, which invalidates that user's tokens.
 
-        Without a password the hash in the request is taken, and nothing matches if there is none
-        (etcd behaviour).
+        If the request has no password, its hash is stored instead. If it has neither, no password
+        will match (etcd behaviour).
         """
         hashed = rpc.AuthUserChangePasswordRequest(name=request.name)
         hashed.hashedPassword = request.hashedPassword
@@ -184,13 +186,13 @@ class AuthService:
         return response
 
     async def _hashed(self, password: str, caller: Caller | None) -> str:
-        # Hashing is dear, so nobody gets it who will be refused anyway.
+        # Hashing is expensive, so reject an unauthorized caller first.
         (await self.newest()).require_root(caller)
         return await self.passwords.hashed(password)
 
     # --- reads ---------------------------------------------------------------------------------
     async def status(self, _request: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
-        """Tell whether authentication is on; anybody may ask (etcd behaviour from 3.7 on)."""
+        """Return whether authentication is enabled. Needs no permission, as in etcd 3.7."""
         state = await self.newest()
         response = rpc.AuthStatusResponse(enabled=state.enabled, authRevision=state.revision)
         response.header.revision = self._commands.revision
@@ -199,7 +201,7 @@ class AuthService:
     async def user_get(
         self, request: rpc.AuthUserGetRequest, caller: Caller | None
     ) -> rpc.AuthUserGetResponse:
-        """Tell a user's roles, to root or to the user itself."""
+        """Return a user's roles. The caller must be root or that user."""
         state = await self.newest()
         try:
             state.require_root(caller)
@@ -216,7 +218,7 @@ class AuthService:
     async def user_list(
         self, _request: rpc.AuthUserListRequest, caller: Caller | None
     ) -> rpc.AuthUserListResponse:
-        """Tell all users, in order."""
+        """Return the sorted names of all users. The caller must be root."""
         state = await self.newest()
         state.require_root(caller)
         response = rpc.AuthUserListResponse(users=sorted(state.users))
@@ -226,7 +228,7 @@ class AuthService:
     async def role_get(
         self, request: rpc.AuthRoleGetRequest, caller: Caller | None
     ) -> rpc.AuthRoleGetResponse:
-        """Tell a role's permissions, to root or to a user that has the role."""
+        """Return a role's permissions. The caller must be root or have that role."""
         state = await self.newest()
         try:
             state.require_root(caller)
@@ -250,7 +252,7 @@ class AuthService:
     async def role_list(
         self, _request: rpc.AuthRoleListRequest, caller: Caller | None
     ) -> rpc.AuthRoleListResponse:
-        """Tell all roles, in order."""
+        """Return the sorted names of all roles. The caller must be root."""
         state = await self.newest()
         state.require_root(caller)
         response = rpc.AuthRoleListResponse(roles=sorted(state.roles))
@@ -258,15 +260,16 @@ class AuthService:
         return response
 
     async def newest(self) -> AuthState:
-        """Return the state after all changes acknowledged before this call."""
+        """Return the auth state with every change that was acknowledged before this call."""
         await self._replica.barrier()
         return await self.book.known()
 
     async def before_change(self) -> AuthState:
-        """Return a state new enough to judge what the leader will do without judging it.
+        """Return an auth state recent enough to authorize a change that the leader will not check.
 
-        The leader's own is: nothing that it has not applied was acknowledged, and one that others
-        have replaced gets nothing done. So it can still say at once why a change can not be.
+        A follower needs a read barrier. The leader's own state suffices: it has acknowledged
+        nothing that it has not applied, and a deposed leader cannot commit the change. So the
+        leader can reject a change immediately, even without a quorum.
         """
         return await (self.book.known() if self._replica.is_leader else self.newest())
 

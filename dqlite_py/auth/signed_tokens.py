@@ -1,4 +1,4 @@
-"""JSON web tokens: signed statements of who somebody is, which no member has to remember.
+"""JSON web tokens (JWT), which are signed and so need not be stored.
 
 Source: RFC 7519, with etcd's claims ``username``, ``revision`` and ``exp``.
 """
@@ -36,11 +36,11 @@ _KEY_TYPES: dict[str, tuple[type, type]] = {
 
 
 class KeyUnusable(Exception):
-    """The keys given can not be used; the text says which and why."""
+    """The configured JWT keys cannot be used. The message names the key and the reason."""
 
 
 class SigningKeys(NamedTuple):
-    """A method of RFC 7518 with what signs by it, None if nothing does, and what verifies."""
+    """An RFC 7518 signing method and its keys. ``sign_key`` is None without a private key."""
 
     method: str
     signs: Any
@@ -48,19 +48,19 @@ class SigningKeys(NamedTuple):
 
 
 class SignedTokens:
-    """Tokens as etcd's ``--auth-token jwt``; they end by their time, or as users and roles change.
+    """Tokens as with etcd's ``--auth-token jwt``, valid until they expire or users or roles change.
 
-    With a public key alone, tokens that others sign are accepted and none are made.
+    With only a public key, the member accepts tokens that were signed elsewhere and issues none.
     """
 
     def __init__(self, keys: SigningKeys, *, ttl_s: float, wall_s: Callable[[], float]) -> None:
-        """``wall_s`` returns the seconds since 1970."""
+        """``wall_s`` returns the current Unix time."""
         self._method, self._sign_key, self._verify_key = keys
         self._ttl_s = ttl_s
         self._wall_s = wall_s
 
     async def assign(self, caller: Caller) -> str:
-        """Return a new token; raise VerifyOnlyKey where there is no private key."""
+        """Return a new token. Raises VerifyOnlyKey if there is no private key."""
         if self._sign_key is None:
             raise VerifyOnlyKey
         claims = {
@@ -71,13 +71,13 @@ class SignedTokens:
         return jwt.encode(claims, self._sign_key, algorithm=self._method)
 
     async def caller(self, token: str) -> Caller:
-        """Return whose token it is, and the revision it was made at; raise InvalidAuthToken."""
+        """Return the token's user and the auth revision at its issue. Raises InvalidAuthToken."""
         try:
             claims: dict[str, Any] = jwt.decode(
                 token,
                 self._verify_key,
                 algorithms=[self._method],
-                # By our own clock; an audience or issuer means nothing here (etcd behaviour).
+                # Expiry is checked below with our clock. Like etcd, ignore audience and issuer.
                 options={"verify_exp": False, "verify_aud": False, "verify_iss": False},
             )
         except (jwt.PyJWTError, ValueError) as error:
@@ -93,7 +93,7 @@ class SignedTokens:
         return Caller(name, int(revision))
 
     async def run(self) -> None:
-        """There is nothing to look after; return when cancelled."""
+        """Wait until cancelled; JWTs need no background work."""
         await asyncio.Event().wait()
 
 
@@ -104,9 +104,9 @@ def _number(value: Any) -> float | None:
 
 
 def signing_keys(method: str, private_pem: bytes, public_pem: bytes) -> SigningKeys:
-    """Return the keys in PEM, of HMAC the secret itself as ``private_pem``; raise KeyUnusable.
+    """Parse PEM keys. For HMAC, ``private_pem`` is the secret itself. Raises InvalidSigningKey.
 
-    They are tried, so that what the method does not take is found before anybody logs in.
+    The keys are tested with the method, so that a mismatch is found before the first login.
     """
     keys = _keys(method, private_pem, public_pem)
     try:

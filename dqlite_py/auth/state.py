@@ -1,7 +1,7 @@
-"""Everything there is to know about users at one moment, and what they may do then.
+"""An immutable snapshot of users and roles, and the permission checks against it.
 
-A state never changes: a change makes another one. So the leader's writer, its rollbacks and the
-readers of the committed state share states between threads without a lock.
+Every change creates a new state. The leader's writer, its rollbacks and the readers of the
+committed state can therefore share states between threads without a lock.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ READWRITE = auth_pb2.Permission.READWRITE
 
 
 class Caller(NamedTuple):
-    """Who makes a call, and the revision of users and roles at which that was established."""
+    """The authenticated user of a request, and the auth revision at which it was authenticated."""
 
     name: str
     revision: int
 
 
 ANONYMOUS = Caller("", 0)
-# The program that a member runs in. It has the member's files, so nothing could be kept from it.
-OWNER = Caller(ROOT, 1 << 62)  # whatever has become of users since
+# The program that embeds a member. It can read the member's files, so it has every permission.
+OWNER = Caller(ROOT, 1 << 62)  # its revision is never outdated
 
 
 class Permission(NamedTuple):
-    """Leave to read, write or both, in an interval of keys; ``kind`` is READ, WRITE, READWRITE."""
+    """Permission to read, write or both in a key range. ``kind`` is READ, WRITE or READWRITE."""
 
     key: bytes
     range_end: bytes
@@ -52,19 +52,20 @@ class Permission(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """One user; ``password`` is what bcrypt made of it, empty if nothing matches."""
+    """A user account. ``password`` is a bcrypt hash, or empty if no password matches."""
 
     password: bytes
     no_password: bool
-    roles: tuple[str, ...]  # ordered
+    roles: tuple[str, ...]  # sorted
 
 
 @dataclass(frozen=True, slots=True)
 class AuthState:
-    """Users, roles, whether anybody is asked for them, and how often they have changed.
+    """All users and roles at one moment, and whether authentication is enabled.
 
-    ``version`` names this very state: equal versions are equal states on every member, whatever
-    became of speculation. ``revision`` is etcd's, which enabling does not raise.
+    ``version`` identifies the state: equal versions mean equal states on every member, even after
+    speculation was rolled back. ``revision`` is etcd's auth revision, which counts changes except
+    for enabling authentication.
     """
 
     version: bytes = b""
@@ -72,19 +73,19 @@ class AuthState:
     enabled: bool = False
     users: Mapping[str, User] = field(default_factory=dict)
     roles: Mapping[str, tuple[Permission, ...]] = field(default_factory=dict)
-    # What each user may read and write, worked out when first asked for; any thread may do it.
+    # Cache of the keys that each user may read and write. Any thread may fill it.
     _key_sets: dict[str, tuple[KeySet, KeySet]] = field(default_factory=dict, compare=False)
 
     def require_read(self, caller: Caller | None, key: bytes, range_end: bytes) -> None:
-        """Raise unless the caller may read the interval; see ``require_write``."""
+        """Raise unless the caller may read the key range; see ``require_write``."""
         if self.enabled:
             self._require(caller, key, range_end, 0)
 
     def require_write(self, caller: Caller | None, key: bytes, range_end: bytes) -> None:
-        """Raise unless the caller may write the interval, or authentication is off.
+        """Raise unless the caller may write the key range or authentication is disabled.
 
-        Raises UserEmpty, AuthOldRevision (users or roles changed since the caller was looked at)
-        or PermissionDenied. Source: etcd behaviour.
+        Raises UserEmpty, PermissionDenied, or AuthOldRevision if users or roles have changed since
+        the caller was authenticated. Source: etcd behaviour.
         """
         if self.enabled:
             self._require(caller, key, range_end, 1)
@@ -92,8 +93,8 @@ class AuthState:
     def require_root(self, caller: Caller | None) -> None:
         """Raise UserEmpty, UserNotFound or PermissionDenied unless the caller has the role root.
 
-        The revision is not looked at (etcd behaviour): whoever changes users one after another
-        need not log in again in between.
+        The caller's auth revision is ignored (etcd behaviour), so an administrator can make several
+        changes without logging in again.
         """
         if not self.enabled:
             return
@@ -104,12 +105,12 @@ class AuthState:
             raise PermissionDenied
 
     def require_user(self, caller: Caller | None) -> None:
-        """Raise UserEmpty or PermissionDenied unless the caller is a user at all."""
+        """Raise UserEmpty or PermissionDenied unless the caller is an existing user."""
         if self.enabled and _named(caller).name not in self.users:
             raise PermissionDenied
 
     def require_reads_of(self, earlier: AuthState, caller: Caller | None) -> None:
-        """Raise an AuthRefusal unless the caller can still read all that it could ``earlier``."""
+        """Raise an AuthRefusal unless the caller can still read all that ``earlier`` allowed."""
         self.require_user(caller)
         if earlier.is_root(caller):
             self.require_root(caller)
@@ -120,14 +121,14 @@ class AuthState:
                         self.require_read(caller, key, range_end)
 
     def is_root(self, caller: Caller | None) -> bool:
-        """Tell whether no permission would be refused to the caller."""
+        """Return whether the caller has every permission, as root or because auth is disabled."""
         if not self.enabled:
             return True
         user = None if caller is None else self.users.get(caller.name)
         return user is not None and ROOT in user.roles
 
     def has_role(self, caller: Caller | None, role: str) -> bool:
-        """Tell whether the caller has the role."""
+        """Return whether the caller has the role."""
         user = None if caller is None else self.users.get(caller.name)
         return user is not None and role in user.roles
 
@@ -160,14 +161,14 @@ def _united(granted: Iterable[Permission], kind: int) -> KeySet:
     return KeySet((p.key, p.range_end) for p in granted if p.kind in (kind, READWRITE))
 
 
-# --- sets of keys, as intervals in etcd's notation ------------------------------------------------
+# --- sets of keys, as ranges in etcd's notation ---------------------------------------------------
 class KeySet:
-    """A union of intervals; those that touch have become one (etcd behaviour)."""
+    """A union of key ranges. Adjacent and overlapping ranges are merged (etcd behaviour)."""
 
     __slots__ = ("_ends", "_starts")
 
     def __init__(self, intervals: Iterable[tuple[bytes, bytes]]) -> None:
-        """Unite ``(key, range_end)`` pairs: no end is the single key, one zero byte is no bound."""
+        """Merge ``(key, range_end)`` pairs. An empty end means one key, a zero byte no limit."""
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []  # None: to the end of the key space
         for start, end in sorted(map(_bounds, intervals), key=lambda bounds: bounds[0]):
@@ -178,10 +179,10 @@ class KeySet:
                 self._ends[-1] = end
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        """Tell whether every key of the interval is in the set.
+        """Return whether every key of the range is in the set.
 
-        An interval without keys is covered where its start is (etcd behaviour, but for chance: its
-        search among several permissions may miss that one).
+        An empty range is covered if its start key is. etcd does the same, except that its search
+        among several permissions can miss the matching one.
         """
         start, end = _bounds((key, range_end))
         at = bisect_right(self._starts, start) - 1
@@ -192,7 +193,7 @@ class KeySet:
 
 
 def is_valid_range(key: bytes, range_end: bytes) -> bool:
-    """Tell whether a permission may be granted for the interval: it must be able to hold a key."""
+    """Return whether the key range can contain a key, which a permission requires."""
     return bool(key) and (not range_end or range_end == NO_END or key < range_end)
 
 

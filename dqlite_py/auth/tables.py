@@ -1,10 +1,9 @@
-"""Users, roles, permissions and tokens in replicated tables, and how they change.
+"""The replicated tables of users, roles, permissions and tokens, and the changes to them.
 
-A change goes from a state and a request to the next state: everything is checked, then the tables
-are written. Passwords arrive as bcrypt made them, because that takes long and is done before (etcd
-behaviour).
+A change takes a state and a request and returns the next state. It validates everything before it
+writes the tables. Passwords arrive already hashed, because bcrypt is slow (etcd behaviour).
 
-A token is stored as its SHA-256, so that nobody can log in with what a copy of the files holds.
+A token is stored as its SHA-256, so a copy of the database files cannot be used to log in.
 """
 
 from __future__ import annotations
@@ -69,19 +68,19 @@ _STATEMENTS = (
 
 
 def create(session: Session) -> None:
-    """Create the tables that are absent, within the caller's transaction."""
+    """Create any missing auth tables, within the caller's transaction."""
     for statement in _STATEMENTS:
         _run(session, statement)
 
 
 def exist(session: Session) -> bool:
-    """Tell whether the tables are there; a store of an earlier version has none."""
+    """Return whether the auth tables exist. A database from an earlier version has none."""
     query = "SELECT 1 FROM sqlite_schema WHERE name='auth_tokens_user'"
     return bool(list(session.execute(query)))
 
 
 def load(session: Session) -> AuthState:
-    """Return the state as far as this session can see; the first state if nothing ever changed."""
+    """Read the auth state from the tables; return the initial state if it never changed."""
     if not exist(session):
         return AuthState()
     heads = list(session.execute("SELECT version, revision, enabled FROM auth"))
@@ -110,7 +109,7 @@ def load(session: Session) -> AuthState:
 
 
 def add_token(session: Session, sha256: bytes, user: str) -> None:
-    """Store a token's hash. A user that has ``MAX_TOKENS_PER_USER`` loses one of its own."""
+    """Store a token's hash. If the user already has ``MAX_TOKENS_PER_USER``, evict one."""
     query = "SELECT 1 FROM auth_tokens WHERE user=? LIMIT 1 OFFSET ?"
     if list(session.execute(query, (user, MAX_TOKENS_PER_USER - 1))):
         # The table records no ages. Hashes are random, so the next one is a random choice.
@@ -122,7 +121,7 @@ def add_token(session: Session, sha256: bytes, user: str) -> None:
 
 
 def token_user(session: Session, sha256: bytes) -> str | None:
-    """Return whose token it is, None if there is none."""
+    """Return the user of the token with this hash, or None if the token is unknown."""
     if not exist(session):
         return None
     query = "SELECT user FROM auth_tokens WHERE sha256=?"
@@ -138,13 +137,13 @@ def tokens(session: Session) -> list[bytes]:
 
 
 def delete_tokens(session: Session, hashes: Iterable[bytes]) -> None:
-    """Forget some tokens."""
+    """Delete the tokens with these hashes."""
     for sha256 in hashes:
         _run(session, "DELETE FROM auth_tokens WHERE sha256=?", (sha256,))
 
 
 def _delete_tokens_of(session: Session, user: str) -> None:
-    """Forget all tokens of a user."""
+    """Delete all tokens of a user."""
     _run(session, "DELETE FROM auth_tokens WHERE user=?", (user,))
 
 
@@ -154,9 +153,9 @@ def _run(session: Session, statement: str, bindings: Sequence[Any] = ()) -> None
 
 # --- changes --------------------------------------------------------------------------------------
 def change(session: Session, state: AuthState, request: Any) -> AuthState:
-    """Make the change that ``request``, a message of the Auth service, asks for.
+    """Apply a request of the Auth service to the tables, and return the new state.
 
-    Returns the same state if nothing had to change. Raises an AuthRefusal before anything is
+    Returns ``state`` itself if nothing had to change. Raises an AuthRefusal before anything is
     written.
     """
     after = _CHANGES[type(request)](session, state, request)
@@ -289,7 +288,7 @@ def _grant_permission(
             break
     else:
         granted.append(permission)
-        granted.sort(key=lambda one: one.key)  # stable: of one key in the order of granting
+        granted.sort(key=lambda one: one.key)  # stable, so equal keys stay in grant order
     statement = """INSERT INTO auth_permissions(role, key, range_end, kind) VALUES(?, ?, ?, ?)
         ON CONFLICT(role, key, range_end) DO UPDATE SET kind=excluded.kind"""
     _run(session, statement, (request.name, *permission))
@@ -363,5 +362,5 @@ def _with_role(state: AuthState, name: str, granted: tuple[Permission, ...]) -> 
 
 
 def _next(state: AuthState, **changed: Any) -> AuthState:
-    # The key sets worked out so far belong to the old state.
+    # The cached key sets belong to the old state.
     return replace(state, revision=state.revision + 1, _key_sets={}, **changed)

@@ -1,8 +1,8 @@
-"""What a member asks of a kind of token, and simple tokens: random text that the cluster knows.
+"""The interface for login tokens, and simple tokens: random strings that the cluster stores.
 
-A simple token is a row of the replicated table, so it is good at every member and survives the
-restart of any. It lives for its time after its last use anywhere: members tell the leader now and
-then which tokens were used, and the leader removes through the log those that nobody used.
+A simple token is a row in a replicated table, so it is valid on every member and survives restarts.
+Its TTL counts from its last use on any member. Members periodically report used tokens to the
+leader, which deletes the unused ones through the Raft log.
 """
 
 from __future__ import annotations
@@ -27,55 +27,56 @@ log = logging.getLogger(__name__)
 
 LETTERS = 16  # etcd behaviour; 91 bits
 SHA256_BYTES = 32
-PERIODS = 10  # in a token's life, between two looks at which were used
+PERIODS = 10  # how often token use is reported within one TTL
 MIN_PERIOD_S = 0.1
 MOST_REMEMBERED = 100_000
-MOST_EXPIRED = 1000  # in one command: others wait for the writer too
+MOST_EXPIRED = 1000  # keeps one command from holding the writer for long
 _TOUCH = "auth.touch"
 _TOUCH_TIMEOUT_S = 5.0
 
 
 class TokenKind(Protocol):
-    """How callers prove on later calls that they have logged in."""
+    """Issues tokens at login, and validates them on later requests."""
 
     async def assign(self, caller: Caller) -> str:
-        """Return a new token; raise AuthOldRevision if the caller must be looked at again."""
+        """Return a new token. Raises AuthOldRevision if the caller must be authenticated again."""
 
     async def caller(self, token: str) -> Caller:
-        """Return whose token it is; raise InvalidAuthToken."""
+        """Return the user that the token belongs to. Raises InvalidAuthToken."""
 
     async def run(self) -> None:
-        """Do what has to be done in the background, until cancelled."""
+        """Run background maintenance until cancelled."""
 
 
 class AuthCommands(Protocol):
-    """The commands that change users, roles and tokens: see ``kv.service``, which is above."""
+    """The replicated commands that change users, roles and tokens; implemented in ``kv``."""
 
     @property
     def revision(self) -> int:
         """The store's committed revision on this member."""
 
     def change(self, request: Any, caller: Caller | None) -> Awaitable[Any]:
-        """Make a change of users or roles on the leader and return its response."""
+        """Execute a change of users or roles on the leader, and return its response."""
 
     def store(self, caller: Caller, sha256: bytes) -> Awaitable[None]:
-        """Store a token; raise AuthOldRevision unless users and roles are as the caller's."""
+        """Store a token. Raises AuthOldRevision if users or roles changed since the login began."""
 
     def expire(self, hashes: Sequence[bytes]) -> Awaitable[None]:
-        """Remove tokens, on this member only."""
+        """Delete expired tokens. The command is never forwarded, so this member must lead."""
 
 
 class _Known(NamedTuple):
     user: str
-    version: bytes  # of the state at which the row was there
+    version: bytes  # of the auth state in which the token's row existed
     used_s: float
 
 
 class SimpleTokens:
-    """Tokens as etcd's ``--auth-token simple``: 16 letters, a dot and a log index.
+    """Tokens as with etcd's ``--auth-token simple``: 16 letters, a dot and a log index.
 
-    ``ttl_s`` after its last use, at any member, a token may be gone, and it is by three tenths
-    more. A token counts as its user at the *current* revision of users and roles (etcd behaviour).
+    A token is valid for at least ``ttl_s`` after its last use on any member, and is deleted within
+    a further 30 % of that time. It stands for its user at the *current* auth revision (etcd
+    behaviour).
     """
 
     def __init__(
@@ -97,13 +98,13 @@ class SimpleTokens:
         self._period_s = max(MIN_PERIOD_S, ttl_s / PERIODS)
         self._known: dict[bytes, _Known] = {}
         self._used: set[bytes] = set()
-        self._deadlines_s: dict[bytes, float] = {}  # the leader's
+        self._deadlines_s: dict[bytes, float] = {}  # expiry times; only on the leader
         replica.register_call(_TOUCH, self._serve_touch)
         replica.add_leadership_listener(self)
 
     # --- tokens --------------------------------------------------------------------------------
     async def assign(self, caller: Caller) -> str:
-        """Return a new token once all members can know it."""
+        """Return a new token, once it is committed."""
         letters = "".join(
             string.ascii_letters[self._random.randrange(0, len(string.ascii_letters))]
             for _ in range(LETTERS)
@@ -112,7 +113,7 @@ class SimpleTokens:
         return f"{letters}.{self._replica.applied_index}"
 
     async def caller(self, token: str) -> Caller:
-        """Return whose token it is; a member that lags behind the token catches up first."""
+        """Return the token's user. A member that lags behind the token's index catches up first."""
         letters, _, index = token.partition(".")
         sha256 = _sha256(letters)
         state = await self._book.known()
@@ -121,8 +122,8 @@ class SimpleTokens:
             if index.isdecimal() and int(index[:20]) > self._replica.applied_index:
                 await self._replica.barrier()
                 state = await self._book.known()
-            # The token is remembered for the state from before the read: users that change
-            # meanwhile may have ended it.
+            # Cache the token under the state from before the read, because a concurrent change of
+            # users may have invalidated it.
             with checking():
                 user = await self._replica.read_gated(
                     lambda session: tables.token_user(session, sha256)
@@ -140,9 +141,9 @@ class SimpleTokens:
     def _is_idle(self, known: _Known, now_s: float) -> bool:
         return now_s - known.used_s >= self._ttl_s
 
-    # --- their lives ---------------------------------------------------------------------------
+    # --- expiry -----------------------------------------------------------------------------------
     async def run(self) -> None:
-        """Report use to the leader; while leading, remove what was not used."""
+        """Periodically report token use and, on the leader, delete expired tokens."""
         while True:
             await asyncio.sleep(self._period_s)
             try:
@@ -153,9 +154,10 @@ class SimpleTokens:
                 log.info("tokens not looked after", extra={"reason": str(failure)})
 
     async def look_round(self) -> None:
-        """Tell the leader what was used here since the last time; as the leader, expire.
+        """Report the tokens used since the last call to the leader; if leading, expire tokens.
 
-        Raises what the replica raises; what was not told is told next time.
+        Raises the replica's errors. Tokens that could not be reported are included in the next
+        call.
         """
         used, self._used = self._used, set()
         if used:
@@ -169,7 +171,7 @@ class SimpleTokens:
             await self._expire()
 
     def leadership_started(self, term: int) -> None:  # noqa: ARG002 (the contract's shape)
-        """Give every token its full time: nobody here knows when it was used last."""
+        """Give every token a full TTL, because a new leader does not know when it was last used."""
         self._deadlines_s.clear()
 
     def leadership_stopped(self) -> None:

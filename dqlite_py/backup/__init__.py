@@ -1,1 +1,1 @@
-"""Snapshots of a whole cluster: the file, and how a cluster comes from it again."""
+"""Backups of a whole cluster: snapshots, the archive of changes, restore and recovery."""

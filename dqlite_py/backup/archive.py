@@ -1,20 +1,18 @@
-"""The file of a snapshot: a ZIP file that holds a whole cluster as it was at one committed index.
+"""The snapshot file: a ZIP file with all databases of a cluster at one committed index.
 
-======================  ==========================================================================
-``manifest.json``       what is in the file, where it comes from, and the digests; see ``Manifest``
-``etcd.sqlite``         etcd's keyspace as ``kv`` stores it, with leases, users and roles
-``sql/NAME.sqlite``     each SQL database; NAME is percent-encoded, so that it is a safe path
-======================  ==========================================================================
+    manifest.json      contents, origin and digests; see SnapshotManifest
+    etcd.sqlite        etcd's keyspace as kv stores it, with leases, users and roles
+    sql/NAME.sqlite    each SQL database; NAME is percent-encoded to make a safe path
 
-Any tool opens it, and ``sqlite3`` opens each database in it. Whoever has other data writes the same
-file: ``create_database`` makes an empty database, ``kv.store.create`` the tables of the keyspace,
-``write`` the file.
+Any ZIP tool opens the file, and ``sqlite3`` opens each database in it. Importers produce the same
+format: ``create_database`` makes an empty database, ``kv.store`` creates the keyspace's tables, and
+``write_snapshot`` writes the file.
 
 An encrypted snapshot is that ZIP file inside an age file. A plaintext sidecar, ``PATH.json``, holds
 its origin and the digest of the ciphertext, so that servers can apply retention and verify the file
 without a private key. Decryption does not need the sidecar.
 
-Everything here blocks and works on real files, which no server has open.
+Everything here blocks and works on real files that no server has open.
 """
 
 from __future__ import annotations
@@ -70,23 +68,24 @@ SUFFIX: Final = ".zip"
 PAGE_BYTES: Final = 4096
 _MANIFEST_BYTES_MAX: Final = 16 << 20
 _CHUNK_BYTES: Final = 1 << 20
-_FAST: Final = 1  # zlib's level: the next ones take twice the time for a few percent
+_FAST: Final = 1  # higher zlib levels take twice as long to save a few percent
 SQLITE_MAGIC: Final = b"SQLite format 3\0"
-_BOLT_MAGIC: Final = b"\xed\xda\x0c\xed"  # of etcd's own files
+_BOLT_MAGIC: Final = b"\xed\xda\x0c\xed"  # of etcd's own snapshot files
 _BOLT_MAGIC_OFFSET: Final = 16
-_BEGINNING_BYTES: Final = 256  # has every magic number, and the first random bytes of an age file
-_EARLIEST: Final = (1980, 1, 1, 0, 0, 0)  # that a ZIP file can tell
+# Covers every magic number, and the first random bytes of an age file.
+_BEGINNING_BYTES: Final = 256
+_EARLIEST: Final = (1980, 1, 1, 0, 0, 0)  # that the ZIP format can represent
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A database to be saved: a file with all that belongs to it, which nobody writes."""
+    """A database to put in a snapshot: a closed file without a WAL, which nothing writes to."""
 
     name: str
     path: str
-    quota_bytes: int = 0  # 0: no limit of its own
-    creation_index: int = 0  # of the entry that made it, by which changes are recorded
-    sha256: bytes = b""  # of the file as it was written, if that is known
+    quota_bytes: int = 0  # 0: no quota
+    creation_index: int = 0  # of the log entry that created it; archived changes refer to it
+    sha256: bytes = b""  # the file's expected digest, if known
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,9 +107,9 @@ class _Encrypted(KeyRequired):
 
 # --- databases ------------------------------------------------------------------------------------
 def create_database(path: str) -> None:
-    """Create an empty database that a server takes as its own; ``path`` must not exist.
+    """Create an empty database in the format that servers use. ``path`` must not exist.
 
-    Fill it with any SQLite, and close the last connection, so that nothing is left beside it.
+    Any SQLite library can fill it. Close the last connection afterwards, so that no WAL remains.
     """
     with storage.create(path) as file:
         file.write(genesis_image(PAGE_BYTES))
@@ -118,7 +117,7 @@ def create_database(path: str) -> None:
 
 @contextmanager
 def reading(path: str) -> Iterator[apsw.Connection]:
-    """Open a database that nobody writes, for reading alone; no file appears beside it."""
+    """Open a database that nothing writes to, read-only and without creating side files."""
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
     connection = apsw.Connection(f"file:{quote(path)}?immutable=1", flags=flags)
     try:
@@ -128,14 +127,14 @@ def reading(path: str) -> Iterator[apsw.Connection]:
 
 
 def require_database(header: bytes, size_bytes: int, what: str) -> None:
-    """Refuse what a server could not take as a database, by its first ``HEADER_BYTES`` bytes."""
+    """Raise SnapshotRefused unless ``header`` and the size fit a complete database in WAL mode."""
     page_bytes = page_size_of(header)
     if page_bytes is None or page_count_of(header) * page_bytes != size_bytes:
         raise SnapshotRefused(reason=f"{what} is no whole SQLite database in WAL format")
 
 
 def _revisions(path: str) -> tuple[int, int]:
-    """Return the newest revision of a keyspace and the compact one."""
+    """Return the current revision and the compact revision of a keyspace file."""
     try:
         with reading(path) as session:
             if not store.exists(session):
@@ -148,7 +147,7 @@ def _revisions(path: str) -> tuple[int, int]:
 
 # --- writing --------------------------------------------------------------------------------------
 def nothing() -> None:
-    """Do what ``tick`` does where nobody wants to know."""
+    """Do nothing; the default ``tick`` callback."""
 
 
 def write(
@@ -158,7 +157,7 @@ def write(
     tick: Callable[[], None] = nothing,
     recipients: Recipients = NO_RECIPIENTS,
 ) -> Manifest:
-    """Write a snapshot of ``databases``, which include etcd's; see ``store_pieces``."""
+    """Write a snapshot of ``databases``, which must include etcd's; see ``store_chunks``."""
     return store_pieces(path, pieces(origin, databases), tick, recipients)
 
 
@@ -168,7 +167,7 @@ def store_pieces(
     tick: Callable[[], None] = nothing,
     recipients: Recipients = NO_RECIPIENTS,
 ) -> Manifest:
-    """Store the output of ``pieces`` at ``path``, encrypted if there are ``recipients``.
+    """Store the output of ``snapshot_chunks`` at ``path``, encrypted if there are ``recipients``.
 
     The stream is verified against its manifest, and a local file is read back, before it replaces
     what was at ``path``. ``tick`` is called many times a second; if it raises, nothing has been
@@ -263,16 +262,16 @@ def _verified_manifest(path: str, stream: ZipStream) -> Manifest:
 
 
 def pieces(origin: Origin, databases: Sequence[Source]) -> Iterator[bytes]:
-    """Yield the bytes of a snapshot, in pieces of about a megabyte at most.
+    """Yield the bytes of a snapshot, in chunks of at most about a megabyte.
 
-    Nothing of it is kept in memory, so it may go to anybody at any pace. Raises SnapshotRefused
-    for a file that cannot be read, is damaged, or is no such database.
+    Memory use is constant, so the consumer may be arbitrarily slow. Raises SnapshotRefused for a
+    source file that is unreadable, damaged, or not a database in WAL mode.
     """
     ordered = sorted(databases, key=lambda one: (one.name != PRIMARY, one.name))
     if not ordered or ordered[0].name != PRIMARY:
         raise SnapshotRefused(reason="a snapshot needs etcd's database")
     moment = max(_EARLIEST, time.gmtime(origin.time_s)[:6])
-    import zipfile  # only where one is used: a megabyte of ways to pack files
+    import zipfile  # imported lazily, because it takes a megabyte of memory
 
     drain, saved = _Drain(), []
     with zipfile.ZipFile(cast(Any, drain), "w") as archive:
@@ -307,7 +306,7 @@ def _readable(path: str) -> Iterator[IO[bytes]]:
 
 
 def _describe(source: Source, file: IO[bytes]) -> SavedDatabase:
-    """Return what is known of a database before it is read; the digest is empty."""
+    """Return a database's manifest record, with an empty digest because it is not read yet."""
     header, size_bytes = file.read(HEADER_BYTES), os.fstat(file.fileno()).st_size
     file.seek(0)
     require_database(header, size_bytes, source.path)
@@ -324,13 +323,13 @@ def _entry(name: str, size_bytes: int, moment: Any) -> zipfile.ZipInfo:
     entry.compress_type = zipfile.ZIP_DEFLATED
     # ZipFile ignores its own level for an entry like this. The public name needs Python 3.13.
     cast(Any, entry)._compresslevel = _FAST  # noqa: SLF001
-    entry.file_size = size_bytes  # tells whether it needs zip64
+    entry.file_size = size_bytes  # lets zipfile decide whether it needs zip64
     entry.external_attr = storage.FILE_MODE << 16
     return entry
 
 
 class _Drain:
-    """Where ``zipfile`` writes; what has come is taken away again and again."""
+    """The file object that ``zipfile`` writes to. ``take`` returns and clears its contents."""
 
     def __init__(self) -> None:
         self._held = bytearray()
@@ -340,7 +339,7 @@ class _Drain:
         return len(data)
 
     def flush(self) -> None:
-        """Nothing is kept back."""
+        """Do nothing; ``zipfile`` requires this method."""
 
     def take(self) -> bytes:
         held, self._held = bytes(self._held), bytearray()
@@ -349,7 +348,7 @@ class _Drain:
 
 # --- stored snapshots, without a private key ------------------------------------------------------
 def describe(path: str) -> Summary:
-    """Return a snapshot's origin with a few small reads. Raises SnapshotRefused.
+    """Return a snapshot's summary, using only a few small reads. Raises SnapshotRefused.
 
     Raises KeyRequired for an encrypted snapshot whose sidecar is missing or is not its own.
     """
@@ -366,7 +365,7 @@ def describe(path: str) -> Summary:
 def verify_stored(path: str, tick: Callable[[], None] = nothing) -> None:
     """Read a whole snapshot and compare it with its manifest or, if encrypted, its sidecar.
 
-    Raises as ``describe``. ``tick`` is called for each megabyte.
+    Raises the same errors as ``read_summary``. ``tick`` is called for each megabyte.
     """
     try:
         with Archive(path) as archive:
@@ -425,9 +424,9 @@ def _damaged(path: str, error: Exception) -> SnapshotRefused:
 
 # --- reading --------------------------------------------------------------------------------------
 class _Lone:
-    """The file that ``etcdctl snapshot save`` writes: etcd's database, and its SHA-256 behind it.
+    """The file that ``etcdctl snapshot save`` writes: etcd's database followed by its SHA-256.
 
-    Has the methods of a ``ZipFile`` that an ``Archive`` needs.
+    It implements the methods of ``ZipFile`` that ``SnapshotFile`` uses.
     """
 
     def __init__(self, file: IO[bytes]) -> None:
@@ -437,32 +436,32 @@ class _Lone:
         self.saved_s = status.st_mtime
 
     def getinfo(self, name: str) -> _Lone:
-        """Return what ``open`` takes; raise KeyError for all but etcd's database."""
+        """Return the argument for ``open``. Raises KeyError for any name but etcd's database."""
         if name != f"{PRIMARY}.sqlite":
             raise KeyError(name)
         return self
 
     @contextmanager
     def open(self, _entry: _Lone) -> Iterator[_Lone]:
-        """Begin to read at the first byte."""
+        """Start reading the database from its first byte."""
         self._file.seek(0)
         yield self
 
     def read(self, length: int) -> bytes:
-        """Return so many bytes at most, none at the end of the database."""
+        """Return up to ``length`` bytes of the database, and no bytes at its end."""
         return self._file.read(min(length, self.file_size - self._file.tell()))
 
     def digest(self) -> str:
-        """Return the digest that the file has, in hexadecimal."""
+        """Return the digest stored at the end of the file, in hexadecimal."""
         self._file.seek(max(0, self.file_size))
         return self._file.read().hex()
 
 
 class Archive:
-    """A snapshot that is there. Close it, or use it in a ``with``.
+    """An existing snapshot, open for reading. Close it, or use it as a context manager.
 
-    A file that ``etcdctl snapshot save`` has got from a server is one too: it has etcd's keyspace
-    alone, and tells neither its cluster nor its index.
+    It also reads a file that ``etcdctl snapshot save`` downloaded from one of our servers. Such a
+    file has only etcd's keyspace, and records neither its cluster nor its log index.
     """
 
     def __init__(
@@ -473,9 +472,9 @@ class Archive:
         scratch_dir: str | None = None,
         tick: Callable[[], None] = nothing,
     ) -> None:
-        """Open ``path`` and read its manifest. Raises SnapshotRefused, or KeyRequired.
+        """Open ``path`` and read its manifest. Raises SnapshotRefused or KeyRequired.
 
-        An encrypted snapshot is decrypted at once into a file without a name, which the kernel
+        An encrypted snapshot is decrypted immediately into an anonymous file, which the kernel
         frees when the process ends. That file is in ``scratch_dir``, by default in ``TMPDIR``, and
         ``tick`` is called for each megabyte of it.
         """
@@ -500,11 +499,11 @@ class Archive:
         self.close()
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the file."""
         self._bytes.close()
 
     def verify(self, tick: Callable[[], None] = nothing) -> None:
-        """Read everything; raise SnapshotRefused unless it is what the manifest says.
+        """Read every database, and raise SnapshotRefused unless it matches the manifest.
 
         ``tick`` is called for each megabyte.
         """
@@ -520,10 +519,10 @@ class Archive:
         *,
         durable: bool = True,
     ) -> None:
-        """Write a database to ``path``, which must not exist.
+        """Write one database of the snapshot to ``path``, which must not exist.
 
-        If ``durable``, the content is synced on return, but the directory entry is not. ``tick``
-        is called for each megabyte. Raises SnapshotRefused, and has removed the file then.
+        If ``durable``, the content is synced on return, but the directory entry is not. ``tick`` is
+        called for each megabyte. On failure, removes the file and raises SnapshotRefused.
         """
         chunks = _ticking(self._chunks(database), tick)
         try:
@@ -592,7 +591,7 @@ class Archive:
         return self._describe() if is_lone else self._read_manifest()
 
     def _describe(self) -> Manifest:
-        """Return what a manifest would say of a database that has none."""
+        """Build a manifest for a bare database, which has none."""
         size_bytes, digest = self._file.file_size, self._file.digest()
         if size_bytes % 512 or len(digest) != 2 * sha256().digest_size:
             raise self._refused(
@@ -621,7 +620,7 @@ class Archive:
             raise self._refused(str(error)) from error
 
     def _chunks(self, database: SavedDatabase) -> Iterator[bytes]:
-        """Yield a database in pieces; raise SnapshotRefused at the end if it is another one."""
+        """Yield a database in chunks. Raises SnapshotRefused at the end if its digest is wrong."""
         member, left_bytes, digest, header = database.member, database.size_bytes, sha256(), b""
         with self._judged():
             try:
@@ -642,7 +641,7 @@ class Archive:
 
     @contextmanager
     def _judged(self) -> Iterator[None]:
-        """Tell in one line what is wrong with the file."""
+        """Convert errors from reading the file to SnapshotRefused with a one-line reason."""
         from zipfile import BadZipFile
 
         try:

@@ -1,4 +1,4 @@
-"""Archives the entries that a member applies to one destination."""
+"""The task that archives a member's applied log entries to one backup destination."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ from dqlite_py.raft import Compacted, EntryKind
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock
 
-RETRY_S: Final = 10.0  # at most, after a failure
-_READ_BYTES: Final = 1 << 20  # of the log at once, on the event loop
-_LISTING_SHARE: Final = 0.05  # of the time; a destination with many files is listed less often
-_LAST_SAMPLE_S: Final = 0.3  # at a stop, when the other members may be gone already
+RETRY_S: Final = 10.0  # after a failure
+_READ_BYTES: Final = 1 << 20  # per read of the log, which runs on the event loop
+_LISTING_SHARE: Final = 0.05  # of elapsed time; a destination with many files is listed less often
+_LAST_SAMPLE_S: Final = 0.3  # at shutdown, when the other members may be gone already
 
 log = logging.getLogger(__name__)
 
 
 class _Survey(NamedTuple):
-    """The part of a listing that an archiver needs."""
+    """The facts from a listing of the destination that the archiver needs."""
 
     timeline: Timeline
     tails: list[Segment]  # the last segment before each gap, and the last of all
@@ -90,7 +90,7 @@ class Archiver:
 
     @property
     def _writes(self) -> bool:
-        """A member writes its first segment even as a standby, to prove that it could take over."""
+        """Whether to upload. A standby writes one segment, to prove that it could take over."""
         return self._builder is not None and (self._standby.is_active or not self._has_written)
 
     async def _step(self) -> None:
@@ -277,7 +277,7 @@ class Archiver:
                 self._health.retention_error = error.reason
 
     def _note_archived(self, period: Period | None, *, is_current: bool) -> None:
-        """Record, on the local clock, up to when the archive is complete."""
+        """Record the local time up to which the archive is complete."""
         reading = self._replica.cluster_time()
         if is_current or not reading.is_reliable:
             self._health.archived_unix_s = self._clock.wall_s()
@@ -287,7 +287,7 @@ class Archiver:
 
 
 def _joined(idle: Segment | None, batch: Batch) -> Period | None:
-    """Return the period of both, if the batch directly continues a segment without entries."""
+    """Return the combined period, if the batch directly continues a segment without entries."""
     if idle is None or idle.period is None or batch.period is None or idle.first != batch.first:
         return None
     has_undated = any(change.unix_s is None for change in batch.changes[:1])

@@ -1,9 +1,9 @@
-"""Lets one member at a time upload a snapshot to a destination that several members share.
+"""Claim files, which let one member at a time upload a snapshot to a shared destination.
 
-A member writes a claim file and then lists the destination. It proceeds if it sees no other claim;
-of two members that see each other, the one with the higher file name withdraws. The holder changes
-the size of its file regularly, so the claim of a member that died expires without any comparison
-of clocks. A failure of this scheme costs one redundant upload, never a backup.
+A member writes a claim file and then lists the destination. It proceeds if it sees no other claim.
+If two members see each other, the one with the higher file name withdraws. The holder changes the
+size of its file regularly, so the claim of a member that died expires without any comparison of
+clocks. A failure of this scheme costs one redundant upload, never a backup.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 
 class Claim:
-    """One member's claim on one destination, for one snapshot. Methods raise SnapshotRefused."""
+    """One member's exclusive right to upload a snapshot. Methods raise SnapshotRefused."""
 
     def __init__(
         self, destination: Destination, cluster_id: int, member_id: int, now_s: Callable[[], float]
@@ -47,7 +47,7 @@ class Claim:
         self._first_seen_s: dict[tuple[str, int], float] = {}  # of the claims in the last listing
 
     async def contend(self, inventory: Inventory) -> bool:
-        """Take one step after a listing. Return whether the claim is won; if not, list again."""
+        """Advance the claim after a listing. Return whether it is won; if not, list and retry."""
         rivals = await self._rivals(inventory)
         if rivals and (not self._size_bytes or min(rivals) < self._name):
             await self.release()
@@ -74,7 +74,7 @@ class Claim:
             await asyncio.wait([running])
 
     async def release(self) -> None:
-        """Withdraw the claim, if it was made. Does not raise: a claim that stays expires."""
+        """Withdraw the claim, if it was made. Never raises, because a leftover claim expires."""
         if self._size_bytes:
             self._size_bytes = 0
             await self._remove(self._name)

@@ -1,9 +1,9 @@
-"""Assigns commit times to log entries and cuts the log into segments. No I/O.
+"""Assignment of commit times to log entries, and division of the log into segments. No I/O.
 
-An entry's commit time is the stamp that the leader gave it. Two things need more than stamps: an
-idle period, in which nothing proves that nothing was committed, and entries without a reliable
-stamp, such as those of an older leader. Both use *samples*: a member notes the time, waits for a
-read barrier, and notes its applied index.
+An entry's commit time is the timestamp that the leader gave it. Timestamps are not enough in two
+cases: an idle period, in which no entry proves that nothing was committed, and entries without a
+reliable timestamp, such as those of an older leader. Both use *samples*: a member records the time,
+waits for a read barrier, and records its applied index.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ _SAMPLES_MAX: Final = 8192
 
 
 class Sample(NamedTuple):
-    """The result of one read barrier, in reliable cluster time."""
+    """The applied index after one read barrier, with the reliable cluster times around it."""
 
     applied: int
-    seen_s: float  # every entry up to ``applied`` had been committed by then
+    seen_s: float  # every entry up to ``applied_index`` had been committed by then
     confirmed_s: float  # no later entry had been committed by then
-    steps: int  # of the cluster clock; times are comparable only while this stays the same
+    steps: int  # times are comparable only while this count stays the same
 
 
 class Samples:
-    """The recent samples of one member, at most one for each index and step of the clock."""
+    """The recent samples of one member, at most one per applied index and clock step."""
 
     def __init__(self) -> None:
         self._samples: list[Sample] = []
@@ -56,7 +56,7 @@ class Samples:
         return self._samples[start : max(end, start + 1)]
 
     def estimate(self, index: int) -> tuple[float, int] | None:
-        """Return when an entry was committed and the clock's steps then; None if unknown."""
+        """Return an entry's estimated commit time and the clock's step count; None if unknown."""
         position = bisect_left(self._samples, index, key=lambda sample: sample.applied)
         if not 0 < position < len(self._samples):
             return None
@@ -76,9 +76,9 @@ class SegmentBuilder:
     def __init__(
         self, samples: Samples, last: int, term: int, until_ms: int | None, crc: int = 0
     ) -> None:
-        """Continue after entry ``last``, which has that term and CRC.
+        """Continue after the entry at index ``last``, which has the given term and CRC.
 
-        ``until_ms`` is where the covered period ends, if there is one.
+        ``until_ms`` is the end of the period that is already covered, if there is one.
         """
         self._crc = crc
         self._samples = samples
@@ -94,7 +94,7 @@ class SegmentBuilder:
 
     @property
     def stored(self) -> int:
-        """Return the last index before the entries that this builder holds."""
+        """The last index before the entries that this builder still holds."""
         return (self.complete[0].first if self.complete else self._first) - 1
 
     def add(self, entry: Entry) -> None:

@@ -1,4 +1,4 @@
-"""Work on a private copy of one SQL database, which no server has open. Everything here blocks."""
+"""Blocking operations on a private copy of one SQL database, which no server has open."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _TOKEN_BYTES: Final = 64  # of memory, about, to analyze one token of a statemen
 
 
 class SupervisedFile:
-    """A connection whose work counts as users' statements: it may evaluate their views."""
+    """A connection under the limits for users' statements, because it may evaluate their views."""
 
     def __init__(
         self, connect: Callable[[], apsw.Connection], is_cancelled: Callable[[], bool]

@@ -20,14 +20,14 @@ class Destination:
     """A directory or bucket that this member writes backups to. Event loop only."""
 
     place: str
-    node: str  # the name of this member
+    node: str
     recipients: Recipients
     health: DestinationHealth
-    # The archiver sets it when its changes have no snapshot to be replayed on.
+    # The archiver sets this when its changes have no snapshot to be replayed on.
     base_wanted: asyncio.Event = field(default_factory=asyncio.Event)
 
     def observe(self, timeline: Timeline, now_s: float) -> None:
-        """Update the health record from a listing, which shows other members' snapshots too."""
+        """Update the health record from a listing, which includes other members' snapshots."""
         newest = newest_automatic(timeline, now_s)
         self.health.snapshot_unix_s = newest.file.unix_s if newest else 0.0
         self.health.snapshot_size_bytes = newest.file.size_bytes if newest else 0
@@ -44,7 +44,7 @@ class Destination:
 
 
 def newest_automatic(timeline: Timeline, now_s: float) -> Snapshot | None:
-    """Return the newest snapshot that a server saved by itself and that is not stale."""
+    """Return the newest scheduled or base snapshot that is not stale."""
     automatic = [
         snapshot
         for snapshot in timeline.snapshots

@@ -50,7 +50,7 @@ class Identities:
 
     @property
     def keys(self) -> tuple[Any, ...]:
-        """Return the library's key objects."""
+        """The pyrage key objects."""
         return self._keys
 
 

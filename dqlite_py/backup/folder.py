@@ -12,13 +12,13 @@ from dqlite_py.backup.archive import SUFFIX
 from dqlite_py.records import dataclass
 
 SCHEDULED: Final = "scheduled"
-BASE: Final = "base"  # a snapshot that a server saved because archived changes had no base
+BASE: Final = "base"  # for a snapshot that a server saved because archived changes had no base
 _NAME: Final = re.compile(r"(?P<series>.+)-(?P<time>[0-9]{1,11})\.zip(?:\.age)?")
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A file that has the name of a snapshot."""
+    """A file in a destination, with the fields that are encoded in its snapshot name."""
 
     path: str
     series: str  # its purpose and the member that saved it
@@ -27,7 +27,7 @@ class Found:
 
     @property
     def name(self) -> str:
-        """Return the file name without its directory."""
+        """The file name without its directory."""
         return os.path.basename(self.path)
 
 

@@ -31,19 +31,19 @@ class Snapshot(NamedTuple):
 
     @property
     def origin(self) -> Origin:
-        """Return its position in its timeline."""
+        """The snapshot's position in its timeline."""
         return self.summary.origin
 
     @property
     def is_dated(self) -> bool:
-        """Return whether the snapshot is known to be the cluster's state at its time."""
+        """Whether the snapshot is known to be the cluster's state at the snapshot's timestamp."""
         return self.origin.has_reliable_time and not self.origin.stale
 
     def recency(self, now_s: float) -> tuple[int, int, bool, float]:
         """Return a key that sorts newer snapshots last.
 
-        The log orders them without any clock. Of two at one index, a time in the future came from
-        a wrong clock, and counts as the older.
+        Term and index order snapshots without any clock. If two have the same index, one with a
+        time in the future came from a wrong clock and counts as the older.
         """
         origin = self.origin
         return origin.term, origin.index, origin.time_s <= now_s, origin.time_s
@@ -58,7 +58,7 @@ class Unreadable(NamedTuple):
 
 @dataclass(slots=True)
 class Chain:
-    """Segments that together hold every entry from ``first`` to ``last``."""
+    """Segments that together hold every entry from ``first_index`` to ``last_index``."""
 
     first: int
     last: int
@@ -66,7 +66,7 @@ class Chain:
 
     @property
     def tail(self) -> Segment:
-        """Return the segment that ends the chain; of several, the one that covers the latest."""
+        """The segment that ends the chain. If several do, the one whose period ends last."""
         ending = (segment for segment in self.segments if segment.last == self.last)
         return max(ending, key=end_ms)
 
@@ -95,13 +95,13 @@ class Timeline:
 
     @property
     def lineage(self) -> tuple[int, int]:
-        """Return the parent timeline and the last index taken from it; zeros if there is none."""
+        """The parent timeline's id and the last index inherited from it; zeros without a parent."""
         origins = (snapshot.origin for snapshot in self.snapshots)
         return max(((o.parent_id, o.branch_index) for o in origins), default=(0, 0))
 
     @property
     def last_index(self) -> int:
-        """Return the highest index that any file has, whether or not it is recoverable."""
+        """The highest index in any file, whether or not it is recoverable."""
         ends = [segment.last for segment in self.segments]
         return max(ends + [snapshot.origin.index for snapshot in self.snapshots], default=0)
 
@@ -117,7 +117,7 @@ class Timeline:
         return bool(ends) and max(ends)[1] < max(term for _, term in ends)
 
     def late_snapshot(self) -> Snapshot | None:
-        """Return a snapshot that is dated after the files with the highest index, but lacks it."""
+        """Return a snapshot that has a later time than the newest files, but a lower index."""
         last = self.last_index
         # Archived changes that continue a snapshot prove that it is of the same history.
         newest = [chain for chain in self.chains() if chain.last == last]
@@ -157,7 +157,7 @@ class Timeline:
         return all(snapshot.origin.first_change < first for snapshot in self.snapshots)
 
     def windows(self) -> list[Window]:
-        """Return the recoverable windows in log order, judged by names and manifests alone."""
+        """Return the recoverable windows in log order, using only file names and manifests."""
         windows: list[Window] = []
         for chain in self.chains():
             base = next(filter(chain.continues, self.snapshots), None)
@@ -243,7 +243,7 @@ def _periods_after(chain: Sequence[Segment], base: Origin) -> list[tuple[Period,
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """One listing of a destination."""
+    """The backups that one listing of a destination found, grouped by timeline."""
 
     place: str
     timelines: dict[int, Timeline]
@@ -251,11 +251,11 @@ class Inventory:
     other_files: list[tuple[str, int]]  # names and sizes
 
     def timeline(self, cluster_id: int) -> Timeline:
-        """Return the backups of a cluster, which may be none."""
+        """Return the backups of a cluster; an empty timeline if it has none."""
         return self.timelines.get(cluster_id) or Timeline(cluster_id)
 
     def is_forked(self, cluster_id: int) -> bool:
-        """Return whether a cluster is known to have left the history that is archived here."""
+        """Return whether a cluster is known to have diverged from the history archived here."""
         is_marked = any(name == fork_marker(cluster_id) for name, _ in self.other_files)
         return is_marked or self.timeline(cluster_id).has_two_histories()
 
@@ -332,7 +332,7 @@ def _timelines(items: Iterable[Segment | Snapshot]) -> dict[int, Timeline]:
 
 
 def fork_marker(cluster_id: int) -> str:
-    """Return the name of the file by which a server disowns the archive of its cluster."""
+    """Return the name of the file that marks a cluster's archive as an abandoned history."""
     return f"{cluster_id:x}.forked"
 
 

@@ -24,15 +24,15 @@ _MALFORMED: Final = (LookupError, TypeError, AttributeError, OverflowError, Recu
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Where and when the databases were as they are in the snapshot."""
+    """The cluster, log position and time at which a snapshot was taken."""
 
-    product: str  # version of the program that writes it
+    product: str  # of the program that wrote the snapshot
     cluster_id: int
-    index: int  # of the last entry of the cluster's log that is in it; 0 if there is no such log
+    index: int  # of the last log entry in the snapshot; 0 if it does not come from a Raft log
     term: int  # of that entry
     time_s: float  # Unix time
-    # First entry without which no later state can be made: that of a large transaction, if one was
-    # under way; 0: the next one.
+    # The first entry of a large transaction that was in progress, where replay must begin. 0 means
+    # the entry after ``index``.
     changes_from: int = 0
     stale: bool = False  # the member could not confirm that it had all committed entries
     trigger: str = ""  # "schedule", "base", or "" for a snapshot that a user requested
@@ -42,7 +42,7 @@ class Origin:
 
     @property
     def first_change(self) -> int:
-        """Return the first entry that a later state needs."""
+        """The first log entry that is needed to replay changes on top of this snapshot."""
         return self.changes_from or self.index + 1
 
 
@@ -53,13 +53,13 @@ class SavedDatabase:
     name: str
     size_bytes: int
     sha256: str  # hexadecimal
-    foreign_keys: bool  # enforced unless a connection says otherwise; the file's header says it too
+    foreign_keys: bool  # the default for connections; also stored in the file's header
     quota_bytes: int = 0
     creation_index: int = 0
 
     @property
     def member(self) -> str:
-        """Return what it is called in the ZIP file."""
+        """The database's path inside the ZIP file."""
         return f"{PRIMARY}.sqlite" if self.name == PRIMARY else f"sql/{quote(self.name, '')}.sqlite"
 
 
@@ -85,10 +85,7 @@ class Manifest:
 
     @classmethod
     def from_json(cls, text: str | bytes) -> Manifest:
-        """Inverse of ``to_json``; fields that are not known are passed over.
-
-        Raises ValueError, with the reason where there is more to say than that it is no manifest.
-        """
+        """Parse ``manifest.json``, ignoring unknown fields. Raises ValueError with the reason."""
         try:
             fields = json.loads(text)
             if fields["format"] > FORMAT:

@@ -1,4 +1,4 @@
-"""Takes a snapshot from the data directory of a stopped member, without modifying it.
+"""Snapshots of a stopped member, taken without modifying its data directory.
 
 The log and the databases are copied. A replica without a network then recovers the copy exactly as
 a starting server would, so every format that a server can open works here.
@@ -133,7 +133,7 @@ def _locked(data_dir: str) -> Iterator[None]:
 
 
 def _prepare(datadir: DataDir, original: str, product: str, written_s: float) -> Origin:
-    """Make the copy that of a passive observer; return the origin, with the index to wait for."""
+    """Turn the copy into a passive observer. Return the origin, with the index to wait for."""
     disk, record = OsDisk(), rollback.load(datadir)
     if record is not None and not record.is_done:
         raise SnapshotRefused(

@@ -1,4 +1,4 @@
-"""Reads the archived entries of one timeline, and works around files that cannot be used."""
+"""Reading of one timeline's archived entries, with fallback for unusable files."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _READ_AHEAD_BYTES: Final = 16 << 20
 
 
 class TimelineReader:
-    """Blocks. A file that fails is removed from ``timeline`` and recorded in ``failures``."""
+    """Reads the segments of one timeline. All methods block.
+
+    An unreadable file is removed from ``timeline``, and its error is added to ``failures``.
+    """
 
     def __init__(
         self, place: str, timeline: Timeline, identities: Identities, warn: Callable[[str], None]
@@ -33,7 +36,7 @@ class TimelineReader:
         self._warn = warn
 
     def discard(self, file: Segment | Snapshot, error: SnapshotRefused) -> None:
-        """Stop using a file."""
+        """Remove an unusable file from the timeline, and warn about it."""
         if isinstance(file, Segment):
             self.timeline.segments.remove(file)
         else:
@@ -44,7 +47,7 @@ class TimelineReader:
     def read(self, segment: Segment) -> list[Change] | None:
         """Return the entries of one segment; None if it had to be discarded."""
         if segment.first > segment.last:
-            return []  # its name says everything, and its writer may have replaced it by now
+            return []  # its name has all information, and its writer may have replaced it
         try:
             return segments.read(self.place, segment, self.identities)
         except SnapshotRefused as error:

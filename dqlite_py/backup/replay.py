@@ -1,4 +1,4 @@
-"""Applies archived entries to the database files of a snapshot.
+"""Replay of archived log entries on the database files of a snapshot.
 
 Entries hold pages, so no SQL runs, and the files become identical to a member's.
 """
@@ -18,7 +18,10 @@ from dqlite_py.vfs import frames
 
 
 class Replay:
-    """The databases of a cluster as files in a scratch directory. Blocks; raises OSError."""
+    """Applies archived entries to a snapshot's databases in a scratch directory.
+
+    All methods block and may raise OSError.
+    """
 
     def __init__(self, base: Archive, scratch: str, tick: Callable[[], None]) -> None:
         """Unpack and verify the snapshot. Raises SnapshotRefused if it is damaged."""
@@ -40,12 +43,12 @@ class Replay:
 
     @property
     def sources(self) -> list[Source]:
-        """Return the database files in their current state."""
+        """The database files in their current state."""
         return list(self._sources.values())
 
     @property
     def origin(self) -> Origin:
-        """Return the position of the current state in the timeline."""
+        """The position of the current state in the timeline."""
         index, term, time_s = self._position
         if index == self._base.index:
             return replace(self._base, trigger="")
@@ -73,10 +76,10 @@ class Replay:
         return decode_note(content.note).revision if content.note else self.revision
 
     def apply(self, change: Change) -> None:
-        """Do what a member did when it applied the entry.
+        """Apply one entry, with the same effect that it had on a member.
 
-        The first entry is the snapshot's ``first_change``. Raises SnapshotRefused if an entry
-        does not fit the state, which is then unusable.
+        The first entry must be the snapshot's ``first_replay_index``. Raises SnapshotRefused if an
+        entry does not fit the state, which is then unusable.
         """
         is_new = change.number > self._base.index
         if is_new and change.term < self._position[1]:

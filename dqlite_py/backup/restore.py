@@ -1,8 +1,8 @@
-"""A cluster that begins with a snapshot: its databases, in the data directory of its first member.
+"""Restore of a snapshot into the data directory of a new cluster's first member.
 
-A new member's identity is stored last, and a directory without one belongs to nobody. So databases
-wait in a folder of their own until the identity is there, and one rename puts them in their place:
-whatever a crash interrupts, the next start finds either a whole member or none.
+A new member's identity is stored last, and a directory without an identity counts as empty. The
+databases are therefore staged in a subdirectory until the identity exists, and then one rename
+installs them. After a crash at any point, the next start finds a complete member or none.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-RESTORED: Final = b"restored"  # nobody follows its changes from before: they are not missed
+RESTORED: Final = b"restored"  # entry metadata of a restored base: no watcher missed changes
 _CHUNK_BYTES: Final = 1 << 20
-UNFINISHED_SUFFIX: Final = ".restoring"  # of a data directory that is being made
-# The new log goes on far behind the old one: whoever still has a version of an SQL database from
-# there, a version being made of an index, must not meet the same one with other content.
+UNFINISHED_SUFFIX: Final = ".restoring"  # of a data directory that is being built
+# The new log starts this far above the old one. Versions of SQL databases are derived from log
+# indexes, so a client that holds an old version must never see it again with other content.
 LEAP: Final = 1 << 32
-BUMP_MAX: Final = 10**12  # there is room for twice that, and for a revision in each microsecond
-# More than a cluster writes between two checkpoints, or while one of its members is behind.
+BUMP_MAX: Final = 10**12  # revisions can hold twice this, plus one per microsecond
+# More revisions than a cluster writes between two checkpoints, or while a member lags.
 KUBERNETES_BUMP: Final = 10**9
 # kube-apiserver's default prefix, and the key that it writes whatever its prefix is.
 _HAS_KUBERNETES_KEYS: Final = """SELECT 1 FROM revisions
@@ -57,14 +57,15 @@ _HAS_KUBERNETES_KEYS: Final = """SELECT 1 FROM revisions
 
 @dataclass(frozen=True, slots=True)
 class Revisions:
-    """What becomes of etcd's revisions, as ``etcdutl snapshot restore`` has it.
+    """The change to etcd's revision during a restore, as in ``etcdutl snapshot restore``.
 
-    Whoever watched the old cluster may have seen revisions that the snapshot has not. ``bump`` is
-    added to the newest one, and everything up to there counts as compacted, so that watchers are
-    told to read anew instead of missing changes.
+    Watchers of the old cluster may have seen revisions that the snapshot lacks. ``amount`` is added
+    to the current revision, and all earlier history is marked compacted, so that watchers list
+    again instead of missing changes.
 
-    A rollback sets ``seen`` to the revision of the data that it replaces. Kubernetes reconnects to
-    such a cluster with its caches intact, so its keyspace is bumped past ``seen`` by default.
+    A rollback sets ``replaced_revision`` to the revision of the data that it replaces. Kubernetes
+    reconnects to such a cluster with its caches intact, so its keyspace is bumped past that
+    revision by default.
     """
 
     bump: int = 0
@@ -96,7 +97,7 @@ class Backup:
 
         Temporary files go into ``scratch``, or else into the system's directory.
         """
-        from dqlite_py.backup import rewind  # only here: most servers never restore
+        from dqlite_py.backup import rewind  # imported lazily, because most servers never restore
 
         with rewind.opened(
             self.path, self.target or rewind.Target(), self.identities, scratch, tick, self.warn
@@ -111,7 +112,7 @@ class Backup:
 
 @dataclass(frozen=True, slots=True)
 class Staged:
-    """Databases that wait in a ``folder``; ``index`` is where the new log begins."""
+    """Unpacked databases that wait in ``directory``. The new log begins at ``start_index``."""
 
     folder: str
     saved_index: int  # of the old cluster's log
@@ -128,9 +129,10 @@ def stage(
     revisions: Revisions = AS_SAVED,
     tick: Callable[[], None] = nothing,
 ) -> Staged:
-    """Unpack and verify the snapshot at ``path``. Blocks; ``tick`` is as in ``Archive.extract``.
+    """Unpack and verify the backup at ``path`` in a data directory that has no member yet.
 
-    The directory belongs to no cluster. Raises SnapshotRefused, and has left nothing then.
+    Blocks, and calls ``tick`` for each megabyte. On failure, removes its files and raises
+    SnapshotRefused.
     """
     with _backup(path).opened(datadir.path, tick) as archive:
         return unpack(datadir, disk, archive, revisions, tick)
@@ -149,7 +151,7 @@ def unpack(
     *,
     after_index: int = 0,
 ) -> Staged:
-    """Stage an open snapshot; the new log begins far behind both it and ``after_index``."""
+    """Stage an open snapshot. The new log begins far above its index and ``after_index``."""
     folder, origin = f"{datadir.path}/{RESTORE_DIRECTORY}", archive.manifest.origin
     databases = archive.manifest.databases
     _require_room(archive, datadir.path, disk)
@@ -190,7 +192,7 @@ def _unpack(
     creation_index: int,
     tick: Callable[[], None],
 ) -> DatabaseRecord:
-    """Write one database under the name that a member gives its file; return its record."""
+    """Extract one database under the file name that a member uses, and return its record."""
     record = DatabaseRecord(database.name, creation_index, 0, database.quota_bytes)
     path = f"{folder}/{record.file_name}.sqlite"
     archive.extract(database, path, tick)
@@ -201,7 +203,7 @@ def _unpack(
 
 
 def _page_sums(path: str, page_size: int, tick: Callable[[], None]) -> array[int]:
-    """Return the checksums of a database file, so that it is protected from the first read on."""
+    """Return the page checksums of a database file, so that even its first read is verified."""
     image = ImageSums(page_size)
     with open(path, "rb") as file:
         while chunk := file.read(_CHUNK_BYTES):
@@ -218,7 +220,7 @@ def _make_new(path: str, revisions: Revisions) -> int:
             session.execute("DELETE FROM alarms")
             session.execute("DELETE FROM meta WHERE name=?", (store.DOWNGRADE_TARGET,))
             if tables.exist(session):
-                # One that was taken back since would be good again.
+                # Otherwise a token that was revoked after the snapshot would be valid again.
                 session.execute("DELETE FROM auth_tokens")
             saved = store.current_revision(session)
             newest = saved + revisions.bump
@@ -233,7 +235,7 @@ def _make_new(path: str, revisions: Revisions) -> int:
 
 
 def begin_with(beginning: Beginning, staged: Staged) -> Beginning:
-    """Return a founding member's beginning with the databases that wait in its directory."""
+    """Return a founding member's initial state, extended by the staged databases."""
     manifest = beginning.manifest
     catalog = replace(
         catalogs.decode(manifest.payload),
@@ -246,9 +248,9 @@ def begin_with(beginning: Beginning, staged: Staged) -> Beginning:
 
 
 def settle(datadir: DataDir, disk: Disk) -> None:
-    """Put databases that wait into their place, or away if there is no member for them.
+    """Move staged databases into place, or delete them if the directory has no member.
 
-    Ordering: after the member's identity is stored, and at each start before its files are opened.
+    Call this after the member's identity is stored, and at each start before its files are opened.
     Raises DiskFailed.
     """
     folder = f"{datadir.path}/{RESTORE_DIRECTORY}"
@@ -272,9 +274,9 @@ def restore(
     beginning: Beginning,
     revisions: Revisions = AS_SAVED,
 ) -> None:
-    """Make ``data_dir`` that of the only member of a new cluster with a snapshot's data.
+    """Create ``data_dir`` for the only member of a new cluster, with the data of a backup.
 
-    It appears whole or not at all. Raises SnapshotRefused, also if there is anything in it.
+    The directory appears atomically. Raises SnapshotRefused, also if it exists and is not empty.
     """
     if os.path.lexists(data_dir) and not _is_empty(data_dir):
         raise SnapshotRefused(
@@ -287,7 +289,7 @@ def restore(
             " name a folder in it"
         )
     unfinished = os.path.normpath(data_dir) + UNFINISHED_SUFFIX
-    DataDir.open(disk, unfinished).close()  # refused while another one is at it
+    DataDir.open(disk, unfinished).close()  # fails while another restore holds the lock
     disk.rmtree(unfinished)
     try:
         datadir = DataDir.open(disk, unfinished)

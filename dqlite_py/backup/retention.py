@@ -1,4 +1,4 @@
-"""Decides which backups have expired, and deletes them.
+"""Retention: finding and deleting expired backups.
 
 Retention works within one timeline. It never deletes the newest good snapshot of a timeline, nor a
 file that it cannot identify as a backup.
@@ -26,7 +26,7 @@ _SAME_ROUND_S: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """A snapshot expires when it exceeds either limit."""
+    """Limits on the number and age of snapshots. A snapshot expires when it exceeds either."""
 
     count: int
     max_age_s: float = 0.0  # 0: no limit
@@ -92,9 +92,9 @@ def prune_own(
     now_s: float,
     deleted: Callable[[str], None],
 ) -> None:
-    """Delete the expired backups that a cluster's servers saved by themselves. Blocks.
+    """Delete the expired backups that a cluster's servers saved automatically. Blocks.
 
-    ``deleted`` is called with each path. Raises SnapshotRefused.
+    ``on_deleted`` is called with each path. Raises SnapshotRefused.
     """
     timeline = inventory.timeline(cluster_id)
     series = {folder.series_of(folder.SCHEDULED, member) for member in members}

@@ -1,12 +1,13 @@
-"""Replaces the data of an existing member with a snapshot, inside its data directory.
+"""Rollback: replacing an existing member's data with a snapshot, inside its data directory.
 
 The directory itself is never renamed, because it may be a mount point or lie in a directory that
 its owner cannot write. The steps are:
 
-1. ``prepare`` builds a complete member in ``new``, below a work directory. Nothing else changes.
-2. ``commit`` writes ``rollback.json``. From then on the member belongs to the new cluster.
-3. ``finish`` moves the old log and databases to ``old``, moves the new ones in, and gives
-   ``old`` its final name. Every step can be repeated, and every start calls ``finish``.
+- ``prepare_rollback`` builds a complete member in ``new``, below a work directory. Nothing else
+  changes.
+- ``commit_rollback`` writes ``rollback.json``. From then on the member belongs to the new cluster.
+- ``finish_rollback`` moves the old log and databases to ``old``, moves the new ones in, and gives
+  ``old`` its final name. It is idempotent, and every start calls it.
 
 The directory has an identity at every instant, so no start can mistake it for an empty one.
 """
@@ -58,9 +59,9 @@ class Record:
     """A committed rollback. It is stored until the member is next started."""
 
     cluster_id: int  # of the new cluster
-    aside: str  # the name of the subdirectory that holds the old data
+    aside: str  # the name of a subdirectory of the data directory
     request: str  # identifies the restored state, so that a repeated command is recognized
-    report: Sequence[str]  # the lines for the operator
+    report: Sequence[str]  # printed for the operator
     is_done: bool = False
 
 
@@ -71,7 +72,7 @@ def work_path(datadir: DataDir) -> str:
 
 @contextmanager
 def workspace(datadir: DataDir, disk: Disk) -> Iterator[str]:
-    """Create the work directory for ``prepare`` and ``commit``; ``finish`` runs on every exit."""
+    """Create the work directory of a rollback, and call ``finish_rollback`` on every exit."""
     try:
         with _disk_errors(work_path(datadir)):
             disk.mkdir(work_path(datadir))
@@ -112,7 +113,7 @@ def prepare(
 
 
 def commit(datadir: DataDir, record: Record) -> None:
-    """Decide durably for the member that ``prepare`` built. Raises DiskFailed."""
+    """Durably commit to the member that ``prepare_rollback`` built. Raises DiskFailed."""
     _store(datadir, record)
 
 

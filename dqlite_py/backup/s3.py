@@ -64,7 +64,7 @@ def split(path: str) -> tuple[str, str]:
 
 @contextmanager
 def uploading(path: str) -> Iterator[Callable[[bytes], None]]:
-    """Yield a function that appends to an object, which appears whole when the block ends.
+    """Yield a function that appends to an object, which appears atomically when the block ends.
 
     If the block raises, the object is left as it was and the uploaded parts are discarded.
     """

@@ -1,4 +1,4 @@
-"""Takes the samples from which archivers learn how far the log had come at a time."""
+"""Periodic samples of the applied index, from which archivers derive commit times."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _UNRELIABLE_SAMPLES_MAX: Final = 10  # in a row; fewer are normal while members 
 
 
 class Sampler:
-    """Samples one replica for all of its destinations. Event loop only."""
+    """Records when one replica reached each applied index, for its archivers. Event loop only."""
 
     def __init__(self, replica: Replica, health: BackupHealth) -> None:
         self._replica = replica

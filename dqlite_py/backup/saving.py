@@ -1,4 +1,4 @@
-"""Snapshots that a running member makes of the cluster."""
+"""Snapshots of the cluster, taken by a running member."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Saver:
         self._replica = replica
         self._product = product
         self._packing = Aside(_AT_ONCE)
-        # A replica allows two copies at a time, and one of them stays available to clients.
+        # A replica allows two copies at a time. This lock leaves one of them for clients.
         self._saving = asyncio.Lock()
 
     async def is_current(self) -> bool:
@@ -74,9 +74,9 @@ class Saver:
     async def pieces(self) -> AsyncGenerator[bytes, None]:
         """Yield the bytes of a snapshot at the caller's pace.
 
-        Close the iterator if it is not used up. Raises what ``Exporter.copy_all`` does.
+        Close the iterator if it is not exhausted. Raises the errors of ``Replica.copy_all``.
         """
-        # Without a quorum, a backup is needed most.
+        # A stale snapshot is better than none: a backup matters most without a quorum.
         async with self._copied(stale=not await self.is_current()) as (origin, sources):
             found = archive.pieces(origin, sources)
             while (piece := await self._packing.run(next, found, None)) is not None:
@@ -85,9 +85,9 @@ class Saver:
     async def save(
         self, path: str, trigger: str, recipients: Recipients, *, stale: bool
     ) -> Manifest:
-        """Write a snapshot to ``path``; ``stale`` is the negated result of ``is_current``.
+        """Write a snapshot to ``path``. Pass ``stale`` if ``confirm_up_to_date`` returned False.
 
-        Raises what ``Exporter.copy_all`` and ``archive.write`` do.
+        Raises the errors of ``Replica.copy_all`` and ``snapshot_file.write_snapshot``.
         """
         async with self._saving, self._copied(stale=stale, trigger=trigger) as (origin, sources):
             return await beside(partial(_write, path, origin, sources, recipients), _STALLED_S)

@@ -1,4 +1,4 @@
-"""The snapshots that a server saves by itself: on a cron schedule, and as a base for changes."""
+"""Automatic snapshots: on a cron schedule, and as a base for archived changes."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ from dqlite_py.system import audit
 
 RETRY_MIN_S: Final = 2.0
 RETRY_MAX_S: Final = 300.0
-POLL_S: Final = 30.0  # between readings of the clock, which may be set
+POLL_S: Final = 30.0  # the clock may be stepped while the scheduler waits
 _SKEW_S: Final = 2.0  # between the times at which members see the schedule as due
 
 log = logging.getLogger(__name__)
 
 
 def next_time_s(schedule: str, now_s: float) -> float:
-    """Return when ``schedule`` is due next after ``now_s``, both in Unix seconds, by local time."""
-    from cronsim import CronSim  # only here: most servers have no schedule
+    """Return the first Unix time after ``now_s`` at which a cron schedule (local time) is due."""
+    from cronsim import CronSim  # imported lazily, because most servers have no schedule
 
     due: Iterator[datetime] = CronSim(schedule, datetime.fromtimestamp(now_s))
-    # Where clocks are put back, local times come twice, and the first ones may be over.
+    # When daylight saving time ends, local times repeat, and the first occurrence may have passed.
     return next(due_s for one in due if (due_s := one.timestamp()) > now_s)
 
 
@@ -94,7 +94,7 @@ class Scheduler:
         log.error("no snapshot saved", extra={"folder": self._destination.place, "reason": reason})
 
     async def _wait(self, retry_at_s: float | None) -> None:
-        """Return when the schedule is due, and at ``retry_at_s`` or else when a base is wanted."""
+        """Wait for the next scheduled time, for ``retry_at_s`` if set, else for a needed base."""
         wanted = self._destination.base_wanted if retry_at_s is None else asyncio.Event()
         while (now_s := self._now_s()) < self._next_s:
             timeout_s = min(self._next_s - now_s, POLL_S)

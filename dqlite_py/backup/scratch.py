@@ -1,7 +1,7 @@
-"""Folders for files on the way to somewhere else, which are gone afterwards.
+"""Temporary directories that are cleaned up even after a crash.
 
-A process that is killed can not remove its own. Whoever makes one in the same place removes it:
-each is locked for as long as its process lives.
+A killed process cannot remove its directory. Each directory is therefore locked while its process
+lives, and creating a new one removes the unlocked ones in the same parent.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ _SUFFIX: Final = ".dqlite-py-unfinished"
 
 @contextmanager
 def folder(beside: str = "", size_bytes: int = 0) -> Iterator[str]:
-    """Yield the path of an empty folder in ``beside``, by default where temporary files go.
+    """Yield the path of an empty directory in ``parent``, by default in ``TMPDIR``.
 
-    There ``size_bytes`` will be needed. Raises SnapshotRefused if they are not free, OSError.
+    Raises SnapshotRefused if the default location has less than ``size_bytes`` free, or OSError.
     """
     temporary = tempfile.gettempdir()
     _sweep(beside or temporary)
@@ -36,16 +36,16 @@ def folder(beside: str = "", size_bytes: int = 0) -> Iterator[str]:
     made = tempfile.mkdtemp(prefix=".", dir=beside)
     path = made + _SUFFIX
     with _locked(made):
-        os.rename(made, path)  # others look at it from here on
+        os.rename(made, path)  # the suffix exposes it to cleanup, so lock it first
         try:
             yield path
         finally:
-            shutil.rmtree(path)  # still locked: nobody else takes it for left behind
+            shutil.rmtree(path)  # while locked, so that no other process removes it too
 
 
 @contextmanager
 def _locked(path: str) -> Iterator[None]:
-    """Hold a folder; raise BlockingIOError if somebody else does."""
+    """Lock a directory. Raises BlockingIOError if another process holds the lock."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -55,7 +55,7 @@ def _locked(path: str) -> Iterator[None]:
 
 
 def _sweep(beside: str) -> None:
-    """Remove what killed processes have left, and this user may remove."""
+    """Remove the directories that killed processes left, as far as permissions allow."""
     with suppress(OSError):
         for name in os.listdir(beside):
             if name.endswith(_SUFFIX):

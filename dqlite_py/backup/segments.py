@@ -46,7 +46,7 @@ _NAME: Final = re.compile(
 class Change(NamedTuple):
     """One archived log entry."""
 
-    number: int  # its index in the log
+    number: int
     term: int
     unix_s: float | None  # None: it was committed at some time before the covered period
     data: bytes | None  # None: a membership change, which affects no database
@@ -64,7 +64,7 @@ class Period(NamedTuple):
 
 
 class Segment(NamedTuple):
-    """A segment file, as its name describes it. ``first`` is ``last + 1`` if it has no entries."""
+    """A segment file, as its name describes it. If empty, ``first_index == last_index + 1``."""
 
     first: int
     last: int
@@ -73,7 +73,7 @@ class Segment(NamedTuple):
     cluster_id: int
     last_term: int
     period: Period | None
-    unix_s: int  # when it was written
+    unix_s: int
     size_bytes: int
     has_commit_times: bool  # false in format 1
     last_crc: int = 0

@@ -1,8 +1,8 @@
-"""Decides which of the members that share a destination archives the changes. No I/O.
+"""The choice of which member archives changes to a shared destination. No I/O.
 
-There is no election and no lock. A member stands by while it sees another member's segments
-arrive, and takes over when they stop. If two members write, the one with the higher name yields.
-A wrong decision costs a redundant segment or a late one, never a wrong one.
+There is no election and no lock. A member stands by while it sees another member's segments arrive,
+and takes over when they stop. If two members write, the one with the higher name yields. A wrong
+decision costs a redundant segment or a late one, never a wrong one.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ _GRACE_S: Final = 2.0
 
 
 class Standby:
-    """The role of one member at one destination. Times are monotonic."""
+    """Decides whether this member archives to a destination or stands by. Times are monotonic."""
 
     def __init__(self, node: str, every_s: float) -> None:
         self._node = node
         self._patience_s = 1.25 * every_s + _GRACE_S
         self._progress: Mapping[str, object] = {}
-        self._owed_index = 0  # which the other member's next segment must reach
+        self._owed_index = 0  # the other member's next segment must reach it
         self._satisfied_s = 0.0
         self.is_active = True
 

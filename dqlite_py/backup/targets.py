@@ -1,4 +1,4 @@
-"""Resolves a recovery target to a timeline and to an index of its log."""
+"""Resolution of a recovery target to a timeline and a log index."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dqlite_py.records import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The point to recover. Of a time and a revision the earlier counts; of neither, the end."""
+    """The point to recover: the earlier of a time and a revision, or the end if neither is set."""
 
     unix_s: float | None = None
     revision: int | None = None  # of etcd's keys
@@ -112,7 +112,7 @@ def _listed(timelines: Iterable[Timeline]) -> str:
 def unreachable_time(
     place: str, timelines: Iterable[Timeline], unix_s: float | None, why: str
 ) -> SnapshotRefused:
-    """Return the refusal for a time, or for the latest state, with the nearest alternatives."""
+    """Return the error for an unrecoverable time or latest state, with the nearest alternatives."""
     windows = [window for timeline in timelines for window in timeline.windows()]
     nearest = []
     before = [w for w in windows if unix_s is None or w.period.until_ms <= to_ms(unix_s)]

@@ -1,4 +1,4 @@
-"""Proves that backups are recoverable, by restoring them into a scratch directory."""
+"""Verification that backups are recoverable, by restoring them into a scratch directory."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ _DAMAGE: Final = "*** in database main ***"
 
 
 class Check(NamedTuple):
-    """The result of restoring one snapshot and the changes up to the next one."""
+    """The result of restoring one snapshot and replaying the changes up to the next snapshot."""
 
-    timeline: int | None  # None for a file that names none
+    timeline: int | None  # None if the file's timeline is unknown
     name: str
     first_index: int
     last_index: int

@@ -1,1 +1,1 @@
-"""The command line."""
+"""The ``dqlite-py`` command line."""

@@ -1,4 +1,4 @@
-"""All commands but a server that runs: found, read and refused by click."""
+"""The click command tree, which handles every command line except one that starts a server."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dqlite_py.system.escaping import escape_controls
 
 
 class LazyGroup(GuidedGroup):
-    """A group whose subcommands are imported on use: a module's ``command``, or what is named."""
+    """A group that imports each subcommand on first use, from the location in ``COMMANDS``."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of all subcommands, sorted."""
@@ -22,7 +22,7 @@ class LazyGroup(GuidedGroup):
         return sorted(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import and return a subcommand, None if there is none of this name."""
+        """Import and return a subcommand, or None if there is none with this name."""
         del ctx
         if cmd_name not in COMMANDS:
             return None
@@ -40,7 +40,7 @@ class LazyGroup(GuidedGroup):
 
 def _show_version(ctx: click.Context, _option: click.Parameter, wanted: bool) -> None:
     if wanted and not ctx.resilient_parsing:
-        from dqlite_py.version import PRODUCT_VERSION  # it reads files
+        from dqlite_py.version import PRODUCT_VERSION  # imported lazily, because it reads files
 
         click.echo(f"dqlite-py, version {PRODUCT_VERSION}")
         ctx.exit()
@@ -60,7 +60,7 @@ def dqlite_py() -> None:
 
 
 def run(arguments: Sequence[str] | None) -> int:
-    """Run a command and return its exit code; raise what it does, apart from click's errors."""
+    """Run a command and return its exit code. click's errors are printed, all others propagate."""
     try:
         result = dqlite_py.main(
             args=None if arguments is None else list(arguments),

@@ -1,4 +1,4 @@
-"""``dqlite-py demo``: three servers on this machine and a guided tour of what they do."""
+"""``dqlite-py demo``: starts three local servers and demonstrates their features step by step."""
 
 from __future__ import annotations
 
@@ -57,9 +57,9 @@ def command(keep: bool) -> None:
 def run_tour(
     tour: Tour, cluster: DemoCluster, console: Console, directory: Path, *, keep: bool
 ) -> None:
-    """Run the tour, then stop the servers and remove ``directory`` unless asked to keep them.
+    """Run the tour, then stop the servers and remove ``directory`` unless ``keep`` is set.
 
-    Raises DemoFailed when something differs; the servers' logs are kept then.
+    Raises DemoFailed if a step has an unexpected result, and then keeps the servers' logs.
     """
     began_s = time.monotonic()
     try:
@@ -84,7 +84,7 @@ def run_tour(
 
 
 def print_kept(cluster: DemoCluster, console: Console, directory: Path) -> None:
-    """Say how to use, stop and remove what is left running."""
+    """Print how to use, stop and remove the servers that were left running."""
     endpoints = ",".join(process.place.target for process in cluster.processes)
     pids = " ".join(str(process.pid) for process in cluster.running)
     for line in (
@@ -97,25 +97,25 @@ def print_kept(cluster: DemoCluster, console: Console, directory: Path) -> None:
         console.print(line, highlight=False, markup=False, soft_wrap=True)
 
 
-# --- the steps; each prints what it does and raises DemoFailed if anything differs ----------------
+# --- the steps; each prints what it does and raises DemoFailed on an unexpected result ------------
 T = TypeVar("T")
 
 PATIENCE_S = 30.0
 LEASE_TTL_S = 2
-INDENT = 3  # of what a step says, in columns
+INDENT = 3  # columns before a step's output
 
 
 class Tour:
-    """Walks through the steps with one cluster, printing to ``console``."""
+    """Runs the demo's steps against one cluster, and prints them to ``console``."""
 
     def __init__(self, cluster: DemoCluster, console: Console, *, examines: bool = True) -> None:
         self._cluster = cluster
         self._console = console
-        self._examines = examines  # whether the servers can examine their database files
+        self._examines = examines  # whether the servers support Admin.Check
         self._step = 0
 
     def run(self) -> None:
-        """Take all steps; return only if all of them went well."""
+        """Run all steps. Raises DemoFailed at the first one that fails."""
         self.start_servers()
         self.write_here_read_there()
         self.watch_from_elsewhere()
@@ -129,7 +129,7 @@ class Tour:
             self.compare_files()
 
     def start_servers(self) -> None:
-        """Start all servers and wait until all of them vote."""
+        """Start all servers and wait until all are voters."""
         with self._titled("Start three servers; the second and third join by URL and token"):
             began_s = time.monotonic()
             for process in self._cluster.processes:
@@ -158,7 +158,7 @@ class Tour:
             self._say(f"all three vote after {time.monotonic() - began_s:.1f} s")
 
     def write_here_read_there(self) -> None:
-        """Put through one server and read through the two others."""
+        """Put a key through one server and read it through the other two."""
         with self._titled("Put through one server, read through the others"):
             writer, *readers = self._cluster.processes
             writer.server.put("demo/greeting", "hello")
@@ -169,7 +169,7 @@ class Tour:
                 expect(value == "hello", f"{reader.name} does not see the put")
 
     def watch_from_elsewhere(self) -> None:
-        """Watch on the last server what is written through the others."""
+        """Watch a prefix on the third server while writing to it through the first two."""
         with self._titled("Watch a prefix on one server while others write"):
             first, second, third = self._cluster.processes
             watch = third.server.watch("demo/watched/")
@@ -187,7 +187,7 @@ class Tour:
             expect(seen == [("PUT", "1"), ("PUT", "2"), ("DELETE", "")], "the events differ")
 
     def let_a_lease_expire(self) -> None:
-        """Attach a key to a lease and wait for the key to go."""
+        """Attach a key to a lease and wait until the key expires."""
         with self._titled(f"Let a lease of {LEASE_TTL_S} s expire"):
             first, second, _ = self._cluster.processes
             watch = second.server.watch("demo/leased")
@@ -203,7 +203,7 @@ class Tour:
             expect(second.server.get("demo/leased") is None, "the key is still there")
 
     def race_two_transactions(self) -> None:
-        """Let two servers swap the same value; one must win."""
+        """Run the same compare-and-swap on two servers concurrently; exactly one must succeed."""
         with self._titled("Two transactions race: swap `free` for a name"):
             contenders = self._cluster.processes[:2]
             contenders[0].server.put("demo/lock", "free")
@@ -226,7 +226,7 @@ class Tour:
             expect([holder] == winners, f"holder {holder}, but winners {winners}")
 
     def kill_the_leader_while_writing(self) -> tuple[Process, Outcome]:
-        """Write through all servers, SIGKILL the leader amid it; return it and the outcome."""
+        """Kill the leader during a write load. Return the killed server and the load's result."""
         with self._titled(f"{WRITERS} writers through all servers; SIGKILL to the leader amid it"):
             leader = until("a leader is known", self._cluster.leader, bool)
             assert leader is not None
@@ -247,7 +247,7 @@ class Tour:
         return leader, outcome
 
     def verify_on_survivors(self, outcome: Outcome) -> None:
-        """Look for every acknowledged put on every server that runs."""
+        """Check that every running server has every acknowledged put."""
         with self._titled("Every acknowledged put must be on both survivors"):
             for process in self._cluster.running:
                 self._verify(process, outcome, local=False)
@@ -278,14 +278,14 @@ class Tour:
             revision = self._cluster.processes[0].server.put("demo/end", "now").header.revision
             hashes = set()
             for process in self._cluster.processes:
-                process.server.get("demo/end")  # linearizable: this server has applied it after
+                process.server.get("demo/end")  # linearizable, so the server has applied the put
                 answer = process.server.hash_kv(revision)
                 hashes.add(answer.hash)
                 self._say(f"{process.name}: hash {answer.hash:08x} at revision {revision}")
             expect(len(hashes) == 1, "the hashes differ")
 
     def compare_files(self) -> None:
-        """Let each server checkpoint and examine its SQLite files; all must be sound and equal."""
+        """Have each server checkpoint and check its SQLite files; all must be intact and equal."""
         with self._titled("SQLite's integrity check, and the database files byte by byte"):
             reports = until(
                 "all servers have the same files",
@@ -325,7 +325,7 @@ class Tour:
 
 @contextmanager
 def progress_bar(console: Console) -> Iterator[Callable[[int], None]]:
-    """Show a bar of acknowledged puts; give the function that advances it, for any thread."""
+    """Show a progress bar of acknowledged puts. Yield a thread-safe function that advances it."""
     columns = (
         TextColumn("   puts"),
         BarColumn(),
@@ -338,13 +338,13 @@ def progress_bar(console: Console) -> Iterator[Callable[[int], None]]:
 
 
 def expect(condition: bool, complaint: str) -> None:
-    """Raise DemoFailed with ``complaint`` unless ``condition`` holds."""
+    """Raise DemoFailed with ``message`` unless ``condition`` holds."""
     if not condition:
         raise DemoFailed(complaint)
 
 
 def until(what: str, look: Callable[[], T], good: Callable[[T], bool]) -> T:
-    """Look until the result is good and return it; raise DemoFailed after ``PATIENCE_S``."""
+    """Poll until ``is_done`` accepts the result, and return it. Raises DemoFailed on timeout."""
     deadline_s = time.monotonic() + PATIENCE_S
     problem = ""
     while True:

@@ -1,4 +1,4 @@
-"""Three server processes on loopback for the demo, and the calls that it makes to them."""
+"""The demo's server processes on loopback, a gRPC client for them, and a write load."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ import grpc
 from dqlite_py.pb import admin_pb2, kv_pb2, rpc_pb2
 from dqlite_py.records import dataclass
 
-# --- calls, each to one chosen server -------------------------------------------------------------
+# --- the client -----------------------------------------------------------------------------------
 CALL_TIMEOUT_S = 10.0
 PAGE_KEYS = 1000
 
 
 class DemoFailed(click.ClickException):
-    """Something is not as it must be; the demo ends with exit code 1."""
+    """A demo step had an unexpected result. The demo exits with code 1."""
 
 
 class Server:
-    """A connection to one server; calls raise ``grpc.RpcError``."""
+    """A gRPC connection to one demo server. Methods raise ``grpc.RpcError``."""
 
     def __init__(self, target: str) -> None:
         self.target = target
@@ -42,7 +42,7 @@ class Server:
         )
 
     def close(self) -> None:
-        """Give up the connection and every watch on it."""
+        """Close the connection and every watch on it."""
         self._channel.close()
 
     def call(
@@ -67,13 +67,13 @@ class Server:
         return response
 
     def get(self, key: str) -> str | None:
-        """Read one key, linearizable."""
+        """Return a key's value with a linearizable read, or None if the key does not exist."""
         request = rpc_pb2.RangeRequest(key=key.encode())
         response = self.call("/etcdserverpb.KV/Range", request, rpc_pb2.RangeResponse)
         return response.kvs[0].value.decode() if response.kvs else None
 
     def get_prefix(self, prefix: str, *, local: bool = False) -> dict[str, str]:
-        """Read all keys under ``prefix`` at one revision; ``local``: without asking the others."""
+        """Read all keys under ``prefix`` at one revision; ``local`` makes the read serializable."""
         found: dict[str, str] = {}
         key, end, revision = prefix.encode(), prefix_end(prefix), 0
         while True:
@@ -93,7 +93,7 @@ class Server:
         self.call("/etcdserverpb.KV/DeleteRange", request, rpc_pb2.DeleteRangeResponse)
 
     def swap(self, key: str, expected: str, value: str) -> bool:
-        """Put ``value`` if the key holds ``expected``; tell whether it did."""
+        """Put ``value`` if the key's value is ``expected``, and return whether it was."""
         request = rpc_pb2.TxnRequest(
             compare=[
                 rpc_pb2.Compare(
@@ -143,7 +143,7 @@ class Server:
         return response
 
     def check(self) -> admin_pb2.CheckResponse:
-        """Checkpoint and examine this server's database files."""
+        """Have the server checkpoint its databases and run an integrity check on them."""
         response: admin_pb2.CheckResponse = self.call(
             "/dqlite.v1.Admin/Check",
             admin_pb2.CheckRequest(checkpoint=True),
@@ -153,7 +153,7 @@ class Server:
         return response
 
     def watch(self, prefix: str) -> Watch:
-        """Watch all keys under ``prefix`` from now on; returns once the watch is in place."""
+        """Watch all keys under ``prefix``. Returns once the server has created the watch."""
         stub = self._channel.stream_stream(
             "/etcdserverpb.Watch/Watch",
             request_serializer=rpc_pb2.WatchRequest.SerializeToString,
@@ -163,7 +163,7 @@ class Server:
 
 
 class Watch:
-    """One open watch; iterate ``events``."""
+    """An open watch stream of the demo. Read it with ``events``."""
 
     def __init__(self, stub: Any, prefix: str) -> None:
         self._requests: queue.SimpleQueue[rpc_pb2.WatchRequest | None] = queue.SimpleQueue()
@@ -187,7 +187,7 @@ class Watch:
 
 
 def reason_of(error: grpc.RpcError) -> str:
-    """Return what the server, or the library in its place, said."""
+    """Return the status code and message of a failed gRPC call."""
     call: Any = error
     return f"{call.code().name}: {call.details()}"
 
@@ -200,17 +200,17 @@ def prefix_end(prefix: str) -> bytes:
 
 # --- processes ------------------------------------------------------------------------------------
 READY_TEXT = b"ready to serve client requests"
-READY_TIMEOUT_S = 120.0  # three start at once, perhaps on a small board, and compile themselves
+READY_TIMEOUT_S = 120.0  # three servers may start and compile bytecode on a small board
 STOP_TIMEOUT_S = 10.0
 POLL_S = 0.02
 LOG_TAIL_LINES = 15
-# Below the ports that the kernel gives to outgoing connections: a killed server's port stays free.
+# Below the kernel's ephemeral ports, so that a killed server's port stays free.
 PORT_RANGE = (20_000, 32_000)
 
 
 @dataclass(frozen=True)
 class Place:
-    """Where one server lives."""
+    """The name, directory and ports of one demo server."""
 
     name: str
     directory: Path
@@ -220,21 +220,21 @@ class Place:
 
     @property
     def target(self) -> str:
-        """Return ``host:port`` for clients."""
+        """The ``host:port`` that clients connect to."""
         return f"127.0.0.1:{self.client_port}"
 
     @property
     def log(self) -> Path:
-        """Return the file that holds the server's log lines."""
+        """The path of the server's log file."""
         return self.directory / f"{self.name}.log"
 
 
-# Makes the command line of one server, the same for first start and restart.
+# Builds the command line of one server, which is the same for its first start and a restart.
 Launcher = Callable[[Place, Sequence[Place]], list[str]]
 
 
 def dqlite_launcher(token: str) -> Launcher:
-    """Return the launcher of this product's server: the first founds, the others join it."""
+    """Return a builder of command lines: the first server bootstraps, and the others join it."""
 
     def launch(place: Place, places: Sequence[Place]) -> list[str]:
         first = places[0]
@@ -257,7 +257,7 @@ def dqlite_launcher(token: str) -> Launcher:
 
 
 def make_places(directory: Path, names: Sequence[str]) -> list[Place]:
-    """Return a place with free ports below ``directory`` for each name."""
+    """Return a layout for each server name, with free ports and its data below ``directory``."""
     ports = free_ports(3 * len(names))
     return [
         Place(name, directory, *ports[3 * number : 3 * number + 3])
@@ -294,12 +294,12 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """Return the process id of the running server."""
+        """The process id of the running server."""
         assert self._running is not None
         return self._running.pid
 
     def start(self) -> None:
-        """Start the process; ``wait_ready`` tells when it serves."""
+        """Start the process. Use ``wait_ready`` to wait until it serves clients."""
         self._log_start = self.place.log.stat().st_size if self.place.log.exists() else 0
         with self.place.log.open("ab") as log:
             self._running = subprocess.Popen(  # noqa: S603 - our own interpreter and arguments
@@ -311,7 +311,7 @@ class Process:
             )
 
     def wait_ready(self) -> None:
-        """Return when the server says that it is ready; raise DemoFailed if it ends or lingers."""
+        """Wait until the server logs that it is ready. Raises DemoFailed on exit or timeout."""
         assert self._running is not None
         deadline_s = time.monotonic() + READY_TIMEOUT_S
         while READY_TEXT not in self._new_log():
@@ -325,13 +325,13 @@ class Process:
         self.server = Server(self.place.target)
 
     def kill(self) -> None:
-        """End the process at once, as a crash would."""
+        """Kill the process with SIGKILL, to simulate a crash."""
         assert self._running is not None
         self._running.kill()
         self._running.wait()
 
     def stop(self) -> int:
-        """Ask the process to stop and return its exit code; kill it if it does not."""
+        """Stop the process with SIGTERM, or SIGKILL after a timeout, and return its exit code."""
         if self._running is None:
             return 0
         self._running.send_signal(signal.SIGTERM)
@@ -343,7 +343,7 @@ class Process:
 
     @property
     def is_running(self) -> bool:
-        """Tell whether the process runs."""
+        """Whether the process is running."""
         return self._running is not None and self._running.poll() is None
 
     def log_tail(self) -> str:
@@ -362,18 +362,18 @@ class Process:
 
 
 class DemoCluster:
-    """The processes of the demo, by name."""
+    """The server processes of the demo."""
 
     def __init__(self, places: Sequence[Place], launch: Launcher) -> None:
         self.processes = [Process(place, launch(place, places)) for place in places]
 
     @property
     def running(self) -> list[Process]:
-        """Return the processes that run now."""
+        """The servers that are currently running."""
         return [process for process in self.processes if process.is_running]
 
     def leader(self) -> Process | None:
-        """Return the process that says it leads, None if none does."""
+        """Return the server that reports itself as the leader, or None."""
         for process in self.running:
             status = process.server.status()
             if status.leader and status.leader == status.header.member_id:
@@ -388,20 +388,20 @@ class DemoCluster:
         return codes
 
 
-# --- writers that go on through the death of the leader -------------------------------------------
+# --- a write load that continues through a failover -----------------------------------------------
 WRITERS = 8
 TOTAL_PUTS = 3000
 KILL_AFTER_PUTS = 1000
 PREFIX = "demo/load/"
 PATIENCE_S = 30.0  # longest time without a single acknowledged write
 BACKOFF_S = 0.02
-# A put that hangs on the dead leader is given up soon, so that the pause is measured and not it.
+# Short, so that the measured pause is the failover and not a put that hangs on the dead leader.
 PUT_TIMEOUT_S = 1.0
 
 
 @dataclass
 class Outcome:
-    """What the writers saw. Times are monotonic seconds."""
+    """The puts and timings that the demo's writers observed. Times are monotonic seconds."""
 
     acknowledged: dict[str, str] = field(default_factory=dict)
     unknown: int = 0  # puts that got an error: they may or may not have happened
@@ -413,21 +413,21 @@ class Outcome:
 
     @property
     def puts_per_s(self) -> float:
-        """Return acknowledged puts per second, the pause included."""
+        """Acknowledged puts per second, including the failover pause."""
         return len(self.acknowledged) / (self.ended_s - self.began_s)
 
     @property
     def pause_s(self) -> float:
-        """Return seconds from the kill to the first acknowledged put sent after it."""
+        """Seconds from the kill to the first acknowledged put that was sent after it."""
         return self.recovered_s - self.killed_s
 
 
 class Load:
-    """Runs the writers; each key is written once, so an error is never followed by a repeat."""
+    """Runs concurrent writers. Each key is written once, so a failed put is never retried."""
 
     def __init__(self, targets: Sequence[str], progress: Callable[[int], None]) -> None:
         self._targets = list(targets)
-        self._progress = progress  # told of each acknowledged put, from any thread
+        self._progress = progress  # called for each acknowledged put, from any thread
         self._lock = threading.Lock()
         self._numbers = itertools.count()
         self._in_flight = 0
@@ -435,7 +435,7 @@ class Load:
         self.outcome = Outcome()
 
     def run(self, kill: Callable[[], None]) -> Outcome:
-        """Write ``TOTAL_PUTS`` keys; call ``kill`` once, amid them. Raises DemoFailed if stuck."""
+        """Write ``TOTAL_PUTS`` keys and call ``kill`` once midway. Raises DemoFailed on a stall."""
         self.outcome.began_s = time.monotonic()
         with ThreadPoolExecutor(WRITERS, thread_name_prefix="writer") as pool:
             writers = [pool.submit(self._write, number) for number in range(WRITERS)]
@@ -469,7 +469,7 @@ class Load:
         """Put one more key; return whether it was acknowledged."""
         with self._lock:
             if len(self.outcome.acknowledged) + self._in_flight >= TOTAL_PUTS:
-                return False  # the last ones are under way; another is needed only if one fails
+                return False  # the last puts are in flight; more are needed only if one fails
             self._in_flight += 1
         number = next(self._numbers)
         key, value = f"{PREFIX}{number:06d}", f"value {number}"

@@ -1,7 +1,7 @@
-"""The flags of ``dqlite-py server``, written as etcd's may be: Go's flags, not POSIX's.
+"""Parsing of the flags of ``dqlite-py server`` in Go's syntax, as etcd does, instead of POSIX's.
 
-``-name`` is ``--name``, the next word is a flag's value whatever it looks like, and a switch takes
-its value behind ``=`` only.
+``-name`` equals ``--name``. The word after a flag is its value even if it begins with a dash,
+unless it is a known flag. A boolean flag takes a value only after ``=``.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 
 from dqlite_py.config import SETTINGS, UNSERVED, names_of
 
-TELLING = {"h": "--help", "help": "--help", "version": "--version"}  # what ends with an answer
+TELLING = {"h": "--help", "help": "--help", "version": "--version"}  # they print and exit
 
 
 class WrongFlag(Exception):
-    """A command line that can not be read; ``unknown`` is the flag that does not exist, if any."""
+    """The command line is invalid. ``unknown`` is the flag that does not exist, if any."""
 
     def __init__(self, text: str, unknown: str = "") -> None:
         super().__init__(text)
@@ -22,25 +22,22 @@ class WrongFlag(Exception):
 
 
 def known_flags() -> dict[str, bool]:
-    """Return the names of all settings' flags, each with whether it needs no value."""
+    """Return the flag names of all settings, each mapped to whether the flag is boolean."""
     every = {flag.name: flag.is_switch for flag in UNSERVED}
     every.update((setting.name, setting.is_switch) for setting in SETTINGS)
     return {name: switch for one, switch in every.items() for name in names_of(one)}
 
 
 def commands_flags() -> dict[str, bool]:
-    """Return those of ``dqlite-py server``: some are no settings."""
+    """Return ``known_flags`` plus the flags of ``dqlite-py server`` that are not settings."""
     return {**known_flags(), "config-file": False, "check-config": True}
 
 
 def as_options(arguments: Sequence[str], is_switch: Mapping[str, bool]) -> list[str]:
-    """Return Go's flags as ``--name=value``.
+    """Normalize Go-style flags to the form ``--name=value``.
 
-    Args:
-        arguments: the command line behind the subcommand.
-        is_switch: for every flag, whether it needs no value.
-
-    Raises WrongFlag, in etcd's words for an argument that belongs to no flag.
+    ``arguments`` is the command line after the subcommand, and ``is_switch`` maps each flag name to
+    whether it is boolean. Raises WrongFlag, with etcd's message for a stray argument.
     """
     found: list[str] = []
     rest = list(arguments)
@@ -56,7 +53,7 @@ def as_options(arguments: Sequence[str], is_switch: Mapping[str, bool]) -> list[
             found.append(f"--{opposite}=false")
         elif name in TELLING:
             found.append(TELLING[name])
-        elif name not in is_switch:  # now: its value would be taken for the mistake
+        elif name not in is_switch:  # fail now, or its value would be reported as the mistake
             raise WrongFlag(f"No such option '--{name}'.", unknown=f"--{name}")
         elif equals:
             found.append(f"--{name}={value}")
@@ -70,7 +67,7 @@ def as_options(arguments: Sequence[str], is_switch: Mapping[str, bool]) -> list[
 
 
 def _remedy(word: str, found: Sequence[str], is_switch: Mapping[str, bool]) -> str:
-    """Return what to write in place of a word that belongs to no flag; ``found`` is before it."""
+    """Return advice for a stray ``word``. ``options`` are the flags that were parsed before it."""
     name, _, value = found[-1].removeprefix("--").partition("=") if found else ("", "", "")
     if is_switch.get(name) and word.lower() in ("true", "false"):
         return f"; write --{name}={word}"
@@ -82,7 +79,7 @@ def _remedy(word: str, found: Sequence[str], is_switch: Mapping[str, bool]) -> s
 
 
 def _is_flag(word: str, is_switch: Mapping[str, bool]) -> bool:
-    """Tell whether a word is another flag, and no value that begins with a dash, as -1 does."""
+    """Return whether a word is a known flag, rather than a value with a dash such as -1."""
     name = word.removeprefix("-").removeprefix("-").partition("=")[0]
     return word.startswith("-") and (
         name in is_switch or name in TELLING or name.removeprefix("no-") in is_switch
@@ -90,7 +87,7 @@ def _is_flag(word: str, is_switch: Mapping[str, bool]) -> bool:
 
 
 def values(options: Sequence[str]) -> dict[str, str] | None:
-    """Return what ``as_options`` found as arguments of ``run_server``; None if it asks for help."""
+    """Convert the result of ``as_options`` to keyword arguments; None for --help or --version."""
     if not set(options).isdisjoint(TELLING.values()):
         return None
     pairs = (option.removeprefix("--").partition("=") for option in options)

@@ -1,8 +1,8 @@
-"""The server's log: one line an event, for people or (``--log-format=json``) for programs.
+"""The server's log: one line per event, as text or (``--log-format=json``) as JSON.
 
-Whoever reads the lines is never waited for: a server must go on. A line is written at once where
-that can not block, so that a process that is killed has lost none. Otherwise a thread writes what
-waits, up to a limit; what was dropped is said once lines flow again.
+A slow reader never blocks the server. A line is written immediately if that cannot block, so a
+killed process loses none. Otherwise it is queued for a thread, up to a limit. The number of dropped
+lines is logged once writing works again.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ STDOUT, STDERR = 1, 2
 
 
 class LineFormatter(logging.Formatter):
-    """``2026-01-02T03:04:05.678Z INFO message key=value``; never more than one line."""
+    """Formats a record as one line: ``2026-01-02T03:04:05.678Z INFO message key=value``."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the record as one line; a traceback follows escaped as ``error=``."""
+        """Return the record as one line. A traceback is escaped and appended as ``error=``."""
         parts = [_time_of(record), record.levelname, with_fields(record)]
         if record.exc_info:
             parts.append(f"error={quoted(self.formatException(record.exc_info))}")
@@ -39,10 +39,10 @@ class LineFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line, with the keys and words of etcd's logger zap."""
+    """Formats a record as a JSON object with the keys and level names of etcd's logger, zap."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the record as one line; values that are not of JSON become text."""
+        """Return the record as one line. Values without a JSON type are converted to strings."""
         fields: dict[str, Any] = {
             "level": _ZAP_LEVELS.get(record.levelname, record.levelname.lower()),
             "ts": _time_of(record),
@@ -65,10 +65,9 @@ def _time_of(record: logging.LogRecord) -> str:
 
 
 def set_up_logging(observing: ObservingConfig) -> None:
-    """Send the records that the settings ask for where they say.
+    """Configure the log level, format and outputs from the settings.
 
-    Files are appended to, and made if they are not there. Raises InvalidSetting if one can not be
-    opened.
+    Log files are created if needed and appended to. Raises InvalidSetting if one cannot be opened.
     """
     _open_standard_streams()
     handlers = [_handler(place) for place in observing.log_outputs]
@@ -80,7 +79,7 @@ def set_up_logging(observing: ObservingConfig) -> None:
 
 
 def reopen_logs() -> None:
-    """Open log files anew, so that whoever moved them away gets no more lines."""
+    """Reopen the log files, so that a file that was rotated away gets no more lines."""
     for handler in _line_handlers():
         try:
             handler.reopen()
@@ -89,7 +88,7 @@ def reopen_logs() -> None:
 
 
 def are_logs_read() -> bool:
-    """Give readers a moment for what waits; return whether they have taken it."""
+    """Wait briefly for queued log lines to be written, and return whether all were."""
     handlers = _line_handlers()
     for handler in handlers:
         handler.flush()
@@ -101,7 +100,7 @@ def _line_handlers() -> list[LineHandler]:
 
 
 def _open_standard_streams() -> None:
-    """Let closed ones lead nowhere: else the next file opened, a database, would get the lines."""
+    """Open /dev/null for closed standard streams, or a database could get their descriptor."""
     for stream in (0, STDOUT, STDERR):
         try:
             os.fstat(stream)
@@ -122,47 +121,48 @@ def _handler(place: str) -> logging.Handler:
 
 # --- writing lines --------------------------------------------------------------------------------
 WAITING_MAX_BYTES = 1 << 20
-LAST_WORDS_S = 2.0  # for who reads to take what waits when the process ends
-NEW_FILE_MODE = 0o666  # less the umask, as Python's own open()
+LAST_WORDS_S = 2.0  # for queued lines when the process ends
+NEW_FILE_MODE = 0o666  # minus the umask, as with open()
 
 
 class LineHandler(logging.Handler):
-    """Sends lines to a descriptor, or appends them to the file at ``path``.
+    """Writes log lines to a descriptor, or appends them to the file at ``path``.
 
-    Neither an error of the descriptor nor a reader that stands still reaches who logs. Raises
-    OSError if the file can not be opened.
+    Neither a write error nor a stalled reader affects the code that logs. Raises OSError if the
+    file cannot be opened.
     """
 
     def __init__(self, descriptor: int = -1, path: str = "") -> None:
         super().__init__()
         assert self.lock is not None, "logging gives every handler one"
-        # logging holds the lock around ``emit``, and makes it anew in a process that was forked.
+        # logging holds this lock around ``emit``, and reinitializes it after a fork.
         self._changed = threading.Condition(self.lock)
         self._path = path
         self._descriptor = _appending(path) if path else descriptor
         self._look()
-        self._waiting: deque[tuple[bytes, int]] = deque()  # and how many lines each stands for
+        # Each with the number of lines it represents.
+        self._waiting: deque[tuple[bytes, int]] = deque()
         self._waiting_bytes = 0
         self._dropped = 0
         self._thread: threading.Thread | None = None
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write the record now or soon, or count it as dropped."""
+        """Write the record, queue it, or count it as dropped."""
         try:
             text = self.format(record)
-        except Exception as error:  # a wrong call of the log; its words still tell something
+        except Exception as error:  # a faulty log call; its raw arguments are still useful
             text = f"{record.levelname} {record.msg!r} {record.args!r}: {error!r}"
         self._make_good()
         if self._dropped or not self._take(text, 1):
             self._dropped += 1
 
     def flush(self) -> None:
-        """Return when nothing waits, or after ``LAST_WORDS_S``."""
+        """Wait until the queue is empty, for at most ``FLUSH_TIMEOUT_S``."""
         with self._changed:
             self._changed.wait_for(lambda: not self.is_behind, LAST_WORDS_S)
 
     def reopen(self) -> None:
-        """Open the file anew, in case it was moved away; raise OSError and go on with the old."""
+        """Reopen the file after a rotation. On OSError, the old file stays in use."""
         if self._path:
             with self._changed:
                 opened = _appending(self._path)
@@ -172,19 +172,19 @@ class LineHandler(logging.Handler):
 
     @property
     def is_behind(self) -> bool:
-        """Tell whether lines wait for somebody to read them."""
+        """Whether lines are queued because the reader is slow."""
         return self._thread is not None and self._thread.is_alive()
 
     # --- under the lock ---------------------------------------------------------------------
     def _look(self) -> None:
         self._is_file = stat.S_ISREG(os.fstat(self._descriptor).st_mode)
-        # A terminal says that there is room for a line, and then has room for a part of it.
+        # A terminal can poll as writable and then accept only part of a line.
         self._is_terminal = os.isatty(self._descriptor)
         self._room = select.poll()
         self._room.register(self._descriptor, select.POLLOUT)
 
     def _make_good(self) -> None:
-        """Say how many lines are missing here, if any are and somebody reads again."""
+        """Log the number of dropped lines, once the queue has capacity again."""
         if self._dropped and self._waiting_bytes <= WAITING_MAX_BYTES // 2:
             record = logging.makeLogRecord(
                 {
@@ -199,7 +199,7 @@ class LineHandler(logging.Handler):
                 self._dropped = 0
 
     def _take(self, text: str, count: int) -> bool:
-        """Write a line or let it wait; return False if neither can be."""
+        """Write a line or queue it. Return False if it was dropped."""
         line = text.encode("utf-8", "backslashreplace") + b"\n"
         if not self.is_behind and self._takes_at_once(line):
             return self._write(line)
@@ -208,7 +208,7 @@ class LineHandler(logging.Handler):
         self._waiting.append((line, count))
         self._waiting_bytes += len(line)
         if not self.is_behind:
-            # It may wait for a reader for ever, which must not keep the process alive.
+            # A daemon, because it may block on a reader forever and must not prevent the exit.
             self._thread = threading.Thread(target=self._catch_up, name="log", daemon=True)
             self._thread.start()
         return True
@@ -218,19 +218,19 @@ class LineHandler(logging.Handler):
             return True
         if self._is_terminal or len(line) > select.PIPE_BUF:
             return False
-        return bool(self._room.poll(0))  # also if nobody will ever read: then writing fails
+        return bool(self._room.poll(0))  # also true if the reader is gone; the write then fails
 
-    # --- without it -------------------------------------------------------------------------
+    # --- without the lock -------------------------------------------------------------------------
     def _write(self, line: bytes) -> bool:
         try:
             while line:
                 line = line[os.write(self._descriptor, line) :]
-        except OSError:  # a closed pipe, a full disk: counted, and said when there is room
+        except OSError:  # a closed pipe or a full disk; the line is counted as dropped
             return False
         return True
 
     def _catch_up(self) -> None:
-        """(its own thread) Write what waits until nothing does."""
+        """(log thread) Write queued lines until the queue is empty."""
         while True:
             with self._changed:
                 if not self._waiting:
@@ -253,7 +253,7 @@ class LineHandler(logging.Handler):
 
 
 def _appending(path: str) -> int:
-    """Return a descriptor of a file; a named pipe that nobody reads is refused, not waited for."""
+    """Open a file for appending. A named pipe without a reader fails instead of blocking."""
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK
     descriptor = os.open(path, flags, NEW_FILE_MODE)
     os.set_blocking(descriptor, True)

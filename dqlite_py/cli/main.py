@@ -1,6 +1,6 @@
-"""The console script: finds the subcommand and turns errors into one line and an exit code.
+"""The console script: dispatches to a subcommand, and turns errors into one line and an exit code.
 
-Exit codes: 0 done or asked to stop, 1 refused or failed, 2 wrong usage.
+Exit codes: 0 for success or a requested stop, 1 for a failure, 2 for wrong usage.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from dqlite_py.system.escaping import escape_controls
 
 STDOUT = 1
 NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EIO}
-COMPLETING = "_DQLITE_PY_COMPLETE"  # a shell asks with it how a command may go on
+COMPLETING = "_DQLITE_PY_COMPLETE"  # a shell sets this variable to request completions
 NEW_OBJECTS, SELDOM = 2_500, 1_000
 EXIT_REFUSED = 1
 EXIT_USAGE = 2
 
-# Subcommands are imported when they are used: a server must not carry tables and progress bars.
+# Subcommands are imported on use, so that a server does not load tables and progress bars.
 COMMANDS = {
     "certificate": ("dqlite_py.cli.certificate", "Issue certificates for users; replace the CA."),
     "completion": ("dqlite_py.cli.manual:completion", "Print what completes commands in a shell."),
@@ -45,7 +45,7 @@ COMMANDS = {
 
 @contextmanager
 def collector_spared() -> Iterator[None]:
-    """Import with one look at each new object for garbage: nearly all stay. A tenth of a start."""
+    """Run the garbage collector rarely during imports, which saves a tenth of the startup time."""
     usual = gc.get_threshold()
     gc.set_threshold(NEW_OBJECTS, SELDOM, SELDOM)
     try:
@@ -54,7 +54,7 @@ def collector_spared() -> Iterator[None]:
         gc.set_threshold(*usual)
 
 
-# Docs: decision 3. A member that catches up instead may have forgotten a vote.
+# See decision 3 in docs/decisions: a member that only caught up may have forgotten a vote.
 AFTER_DAMAGE: Final = (
     "if other members have the data, remove this one ('member remove'), empty the data directory "
     "and join again with --server; otherwise put back a copy of the whole directory"
@@ -62,19 +62,19 @@ AFTER_DAMAGE: Final = (
 
 
 def complain(text: str, *, behind: str = "") -> None:
-    """Print one line on standard error, if there is one.
+    """Print a one-line error on standard error, if that is open.
 
-    It imports nothing: a server may end long after its program's files were replaced.
+    This imports nothing, because a server may exit long after an upgrade replaced its files.
     """
-    if sys.stderr is not None:  # else print would take standard output
+    if sys.stderr is not None:  # otherwise print would use standard output
         line = escape_controls(" ".join(text.split()))
         print(f"{behind}dqlite-py: {line}", file=sys.stderr, flush=True)
 
 
 def flags_of_server(words: Sequence[str]) -> dict[str, str] | None:
-    """Return the flags of a command line that starts a server; None if click is to answer it.
+    """Return the flags of a command line that starts a server, or None if click must handle it.
 
-    click would stay in the server's memory: 1.6 MB, and a twentieth of its start.
+    Avoiding click saves a server 1.6 MB of memory and 5 % of its startup time.
     """
     if words[:1] != ["server"] or COMPLETING in os.environ:
         return None
@@ -88,7 +88,7 @@ def flags_of_server(words: Sequence[str]) -> dict[str, str] | None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit code; ``arguments`` default to the process's own."""
-    # gRPC's library writes lines of its own about failed connections, beside the one of ours.
+    # Otherwise grpcio logs failed connections itself, in addition to our error line.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     try:
         flags = flags_of_server(sys.argv[1:] if arguments is None else list(arguments))
@@ -100,7 +100,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             from dqlite_py.cli.process import run_server
         return run_server(**flags)
     except KeyboardInterrupt:
-        complain("interrupted", behind="\n")  # of the terminal's ^C, as click does
+        complain("interrupted", behind="\n")  # start a new line after the terminal's ^C
         return EXIT_REFUSED
     except InvalidSetting as error:
         complain(f"--{error.setting}: {error.reason}")
@@ -117,9 +117,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except OSError as error:
         if error.errno not in {*NO_ROOM, errno.EPIPE}:
             raise
-        # Python writes what is left when it exits, and would complain again.
+        # Python flushes standard output at exit, which would fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT)
-        if error.errno in NO_ROOM:  # who closed a pipe wants no more lines
+        if error.errno in NO_ROOM:  # a closed pipe needs no message
             complain(f"the output can not be written: {error.strerror}")
         return EXIT_REFUSED
 

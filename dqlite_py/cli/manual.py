@@ -1,4 +1,4 @@
-"""``dqlite-py manual`` and ``completion``: what ``man`` and shells make of the commands' help."""
+"""``dqlite-py manual`` and ``completion``: generated man pages and shell completion."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from dqlite_py.cli.nearest import GuidedCommand
 from dqlite_py.version import PRODUCT_VERSION
 
 SHELLS: Final = ("bash", "zsh", "fish")
-# What roff or its fonts would make something else of.
+# Characters that roff or its fonts would change.
 ESCAPED: Final = str.maketrans(
     {"\\": r"\e", "-": r"\-", "'": r"\(aq", '"': r"\(dq", "`": r"\(ga", "^": r"\(ha", "~": r"\(ti"}
 )
 
 
 class ManualPage(click.HelpFormatter):
-    """Writes in roff what a command says to ``--help``."""
+    """Renders a command's ``--help`` text as a man page in roff."""
 
     def write_usage(self, prog: str, args: str = "", prefix: str | None = None) -> None:
-        """Write the synopsis; the description follows."""
+        """Write the SYNOPSIS section and begin the DESCRIPTION section."""
         del prefix
         self.write(f".SH SYNOPSIS\n.B {_roff(prog)}\n{_roff(args)}\n.SH DESCRIPTION\n")
 
@@ -34,7 +34,7 @@ class ManualPage(click.HelpFormatter):
         self.write(f".SH {_roff(heading.upper())}\n")
 
     def write_paragraph(self) -> None:
-        """Write nothing: each paragraph begins with its own mark."""
+        """Write nothing, because ``write_text`` begins each paragraph with a macro."""
 
     def write_text(self, text: str) -> None:
         r"""Write paragraphs; those that begin with \b keep their lines."""
@@ -46,20 +46,20 @@ class ManualPage(click.HelpFormatter):
     def write_dl(
         self, rows: Iterable[tuple[str, str]], col_max: int = 30, col_spacing: int = 2
     ) -> None:
-        """Write options or commands, each with what it does."""
+        """Write a list of options or commands with their descriptions."""
         del col_max, col_spacing
         for first, second in rows:
             self.write(f".TP\n.B {_roff(first)}\n{_roff(' '.join(second.split()))}\n")
 
 
 def _roff(text: str) -> str:
-    """Return text that roff takes for nothing else."""
+    """Escape text for roff."""
     escaped = text.translate(ESCAPED)
     return rf"\&{escaped}" if escaped.startswith(".") else escaped
 
 
 def pages(command: click.Command, name: str, parent: click.Context | None) -> Iterator[str]:
-    """Give the pages of a command and of all below it, each with its title first."""
+    """Yield the man pages of a command and of all its subcommands. Each begins with its title."""
     ctx = click.Context(command, info_name=name, parent=parent)
     title = ctx.command_path.replace(" ", "-")
     page = ManualPage()

@@ -1,4 +1,4 @@
-"""``dqlite-py member`` and ``dqlite-py leader``: who is in the cluster, and who leads it."""
+"""``dqlite-py member`` and ``dqlite-py leader``: membership changes and leadership transfer."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from dqlite_py.status.findings import Sight, name_of
 from dqlite_py.system.escaping import printable
 
 LINE_COLUMNS = 80
-WORD_COLUMNS = 74  # of a line that is indented and goes on
+WORD_COLUMNS = 74  # on an indented line that ends with a backslash
 PEER_URLS = click.option(
     "--peer-urls",
     required=True,
@@ -67,8 +67,8 @@ def add(
                 f"{printable(name)} is a member already ({one.ID:x}): choose another name, or "
                 f"`dqlite-py member remove {one.ID:x}` first"
             )
-    # No change is retried on another endpoint: without an answer it may have happened. So it is
-    # asked of the one that has just answered, as others may be down.
+    # A change is never retried on another endpoint, because it may have succeeded without a
+    # response. So send it to the server that has just responded.
     response = call(
         target,
         "/etcdserverpb.Cluster/MemberAdd",
@@ -157,12 +157,12 @@ def promote(member: str, endpoints: str, tls: ClientTls, output: str) -> None:
 
 
 def role_in_list(member: rpc_pb2.Member) -> str:
-    """Return what a member is as the list of members has it: who leads is not there."""
+    """Return ``voter``, ``learner`` or ``witness``. The member list does not show the leader."""
     return "learner" if member.isLearner else "witness" if member.isWitness else "voter"
 
 
 def member_row(member: rpc_pb2.Member) -> dict[str, Any]:
-    """Return what programs are told of one member."""
+    """Return one member as a row of the JSON output."""
     return {
         "id": f"{member.ID:x}",
         "name": member.name,
@@ -175,14 +175,14 @@ def member_row(member: rpc_pb2.Member) -> dict[str, Any]:
 
 
 def quorum(members: Sequence[rpc_pb2.Member]) -> str:
-    """Return in a sentence how many of ``members`` may be down."""
+    """Return a sentence that states how many of the voters may fail without losing the quorum."""
     voters = sum(not one.isLearner for one in members)
     spare = (voters - 1) // 2 or "none"
     return f"{voters} voter{'s' * (voters != 1)} now, of which {spare} may be down."
 
 
 def start_flags(name: str, added: rpc_pb2.MemberAddResponse) -> list[str]:
-    """Return the flags that the server of an added member needs, as etcdctl's variables."""
+    """Return the flags for a newly added member's server, like the variables etcdctl prints."""
     own = ",".join(added.member.peerURLs)
     everybody = [
         f"{name if one.ID == added.member.ID else one.name}={url}"
@@ -200,9 +200,9 @@ def start_flags(name: str, added: rpc_pb2.MemberAddResponse) -> list[str]:
 
 
 def command_line(flags: Sequence[str]) -> str:
-    """Return the command of a server with ``flags`` for a shell, a flag a line.
+    """Return a shell command that starts a server with ``flags``, one flag per line.
 
-    A list that is too long for a terminal goes on in the first column, where the shell joins it.
+    A list that is too wide for a terminal continues in the first column, so the shell rejoins it.
     """
     words = []
     for flag in flags:
@@ -214,7 +214,7 @@ def command_line(flags: Sequence[str]) -> str:
 
 
 def shell_word(text: str) -> str:
-    """Return ``text`` as a shell takes it, without characters that a terminal would obey."""
+    """Quote ``text`` for a shell, and escape characters that a terminal would interpret."""
     if text.isprintable():
         return shlex.quote(text)
     escaped = text.replace("\\", "\\\\").replace("'", "\\'")
@@ -230,7 +230,7 @@ def _name(member: rpc_pb2.Member) -> str:
 
 
 def _explain(text: str, output: str) -> None:
-    """Say what follows, to people."""
+    """Print an explanatory paragraph, unless the output is JSON."""
     if output != "json":
         click.echo(f"\n{click.wrap_text(text, LINE_COLUMNS)}")
 
@@ -284,7 +284,7 @@ def move(successor: str | None, endpoints: str, tls: ClientTls, output: str) -> 
 
 
 def best_successor(sight: Sight, leader_id: int) -> int:
-    """Return the voter other than the leader with the most applied; raise CallRefused if none."""
+    """Return the id of the most up-to-date voter except the leader. Raises CallRefused if none."""
     voters = {
         one.member_id: one.status.raftAppliedIndex
         for one in sight.answers

@@ -1,4 +1,4 @@
-"""What a word that no command knows was perhaps meant to be."""
+""" "Did you mean" suggestions for mistyped commands and options."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Final
 
 import click
 
-FEW: Final = 4  # commands, that can be named in a line
-LIKENESS: Final = 0.55  # of difflib's ratio; "--tls" and "--cert" are less alike
+FEW: Final = 4  # a group with fewer subcommands lists them in the error
+LIKENESS: Final = 0.55  # difflib's ratio; "--tls" and "--cert" are below it
 
-# What operators bring along from etcdctl, kubectl and curl.
+# Options that operators know from etcdctl, kubectl and curl.
 OPTIONS: Final = {
     "address": "--endpoints",
     "ca": "--cacert",
@@ -32,8 +32,8 @@ OPTIONS: Final = {
     "w": "--output",
     "write-out": "--output",
 }
-SAME: Final = {"--mode": "--output", "--output": "--mode"}  # how to print, by the command
-BEHIND: Final = frozenset(  # the command, though etcdctl takes them before it
+SAME: Final = {"--mode": "--output", "--output": "--mode"}  # commands differ in which they have
+BEHIND: Final = frozenset(  # etcdctl also accepts these before the subcommand
     ["--cacert", "--cert", "--endpoints", "--insecure-skip-tls-verify", "--key", "--user"]
 )
 SUBCOMMANDS: Final = {
@@ -53,7 +53,7 @@ SUBCOMMANDS: Final = {
 COMMANDS: Final = {
     "add": "member add",
     "backup": "snapshot save",
-    "certificate": "",  # what looks alike has nothing to do with it
+    "certificate": "",  # suppress the similar but unrelated match
     "cluster": "status --cluster",
     "databases": "sql -c .databases",
     "endpoint": "status --cluster",
@@ -75,7 +75,7 @@ COMMANDS: Final = {
     "update": "member update",
     "version": "--version",
 }
-SQLITE3S_DOTS: Final = {  # what its shell has, and this one has otherwise
+SQLITE3S_DOTS: Final = {  # commands of sqlite3's shell, and their equivalents here
     ".clone": ".backup",
     ".eqp": ".explain",
     ".indexes": ".schema",
@@ -106,14 +106,14 @@ ETCDCTLS: Final = frozenset(
 def nearest(
     word: str, known: Iterable[str], meant: Mapping[str, str], likeness: float = LIKENESS
 ) -> str:
-    """Return which of ``known`` is meant by ``word``, by its looks or by ``meant``; "" if none."""
+    """Return the item of ``known`` that ``word`` is an alias or a misspelling of; "" if none."""
     bare = word.lstrip("-").replace("_", "-").lower()
     names = {one.lstrip("-"): one for one in known}
     wanted = meant.get(bare, f"--{bare}")
     for one in (wanted, SAME.get(wanted, wanted)):
         if one in names.values():
             return one
-    from difflib import get_close_matches  # only here: few words are misspelt
+    from difflib import get_close_matches  # imported lazily, because typos are rare
 
     longer = [one for one in names if len(bare) > 1 and one.startswith(bare)]
     close = longer or get_close_matches(bare, names, n=1, cutoff=likeness)
@@ -121,13 +121,13 @@ def nearest(
 
 
 class GuidedCommand(click.Command):
-    """A command that answers an option that it does not have with the nearest that it has.
+    """A click command that suggests the closest option when it is given an unknown one.
 
-    Where a value is missing, it does not take the next option for it.
+    It also rejects an option whose value is missing, instead of using the next option as the value.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Read the command line; raise click.UsageError if it is wrong."""
+        """Parse the command line. Raises click.UsageError."""
         given = list(args)
         options = [one for one in self.get_params(ctx) if isinstance(one, click.Option)]
         names = {name for one in options for name in (*one.opts, *one.secondary_opts)}
@@ -138,7 +138,7 @@ class GuidedCommand(click.Command):
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
-            # Of -endpoints, as Go's programs take it, click looks at the first letter.
+            # For a Go-style option such as -endpoints, click reports only the first letter.
             written = (one.partition("=")[0] for one in given if one.startswith(error.option_name))
             word = next(written, error.option_name)
             known = [name for one in self.get_params(ctx) for name in one.opts if name[:2] == "--"]
@@ -148,12 +148,12 @@ class GuidedCommand(click.Command):
 
 
 class GuidedGroup(click.Group):
-    """A group that answers a command that it does not have with the nearest that it has."""
+    """A click group that suggests the closest subcommand when it is given an unknown one."""
 
     command_class = GuidedCommand
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Read the command line up to the subcommand; raise click.UsageError if it is wrong."""
+        """Parse the command line up to the subcommand. Raises click.UsageError."""
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
@@ -167,12 +167,12 @@ class GuidedGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the subcommand; raise click.UsageError if there is none."""
+        """Find the subcommand. Raises click.UsageError with a suggestion if there is none."""
         word = args[0]
         if word.startswith("-") or self.get_command(ctx, word) is not None:
             return super().resolve_command(ctx, args)
         found = nearest(word, self.list_commands(ctx), SUBCOMMANDS)
-        if ctx.parent is None:  # what etcdctl has is meant, whatever else looks alike
+        if ctx.parent is None:  # an alias takes precedence over a similar spelling
             found = COMMANDS.get(word, found)
         known = self.list_commands(ctx)
         remedy = f" There are {', '.join(known)}." if len(known) < FEW else ""

@@ -1,4 +1,4 @@
-"""Printing rows as a table for people or as JSON for programs."""
+"""Output of rows as a table or as JSON."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from wcwidth import wcswidth
 
 from dqlite_py.system.escaping import printable
 
-GAP: Final = 2  # blanks between columns
-INDENT: Final = 2  # of what stands below its row
+GAP: Final = 2  # in spaces
+INDENT: Final = 2  # of a column that is moved below its row
 
 
 def print_rows(rows: Sequence[dict[str, Any]], output: str) -> None:
-    """Print ``rows``, all with the same keys, as ``output`` says: ``table`` or ``json``."""
+    """Print ``rows``, which all have the same keys, in the format ``table`` or ``json``."""
     if output == "json":
         click.echo(json.dumps(list(rows), indent=2))
     else:
@@ -25,11 +25,11 @@ def print_rows(rows: Sequence[dict[str, Any]], output: str) -> None:
 
 
 def print_table(rows: Sequence[Mapping[str, Any]], *, spare: Collection[str] = ()) -> None:
-    """Print ``rows``, all with the same keys, as wide as the terminal, in a pipe as 80 columns.
+    """Print ``rows``, which all have the same keys, to fit the terminal, or 80 columns in a pipe.
 
-    Columns in ``spare`` are shown, the first of them first, where there is room. Where there is
-    none for the others, the widest go on lines of their own below their row. Nothing is cut, and
-    what a terminal would take for a command is shown as text.
+    Columns in ``optional`` are shown, in order of priority, only if they fit. If the other columns
+    do not fit, the widest move to separate lines below their row. Nothing is truncated, and control
+    characters are escaped.
     """
     for line in table_lines(rows, shutil.get_terminal_size().columns, spare):
         click.echo(line)
@@ -60,7 +60,7 @@ def table_lines(
 def _arranged(
     widths: Mapping[str, int], most: int, spare: Collection[str]
 ) -> tuple[list[str], list[str]]:
-    """Return the columns that stand beside each other, and those that go below."""
+    """Return the columns that are printed side by side, and those that move below their row."""
     chosen = [name for name in widths if name not in spare]
 
     def room(names: Collection[str]) -> int:
@@ -86,12 +86,12 @@ def as_text(value: Any) -> str:
 
 
 def width_of(text: str) -> int:
-    """Return how many columns of a terminal a printable text takes."""
+    """Return how many terminal columns a printable text occupies."""
     return max(wcswidth(text), 0)
 
 
 def line_of(cells: Sequence[str], widths: Sequence[int]) -> str:
-    """Return a line of ``cells``, each as wide as ``widths`` says or wider."""
+    """Join ``cells`` into a line, padding each to its width in ``widths``."""
     pairs = zip(cells, widths, strict=True)
     blanks = " " * GAP
     return blanks.join(cell + " " * (width - width_of(cell)) for cell, width in pairs).rstrip()

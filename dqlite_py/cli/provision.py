@@ -1,4 +1,4 @@
-"""The program by which `install.sh` writes a machine's certificates.
+"""The program that `install.sh` runs to write a machine's certificates.
 
 If the machine needs the CA of a server that is not running yet, it gets placeholders and a pending
 file. The service then runs this program with ``--resume`` before each start, as root.
@@ -28,7 +28,7 @@ from dqlite_py.journal.datadir import IDENTITY_FILE, TOKEN_FILE
 from dqlite_py.system.tls.self_signed import replace_files
 
 RETRY_S: Final = 1.0
-JOIN_ATTEMPTS: Final = 15  # as long as a server tries to join
+JOIN_ATTEMPTS: Final = 15  # matches how long a server tries to join
 REMEDIES: Final = {
     Failure.UNREACHABLE: "start that server, or name others as well with --server URL,URL",
     Failure.WRONG_TOKEN: "`dqlite-py token --data-dir DIR` on a server prints the current token",
@@ -101,7 +101,7 @@ def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
 
 
 def _resume(folder: str) -> None:
-    """Wait for a server; without limit if all servers of --initial-cluster are needed anyway."""
+    """Retry a deferred provisioning. With --initial-cluster, wait for a server indefinitely."""
     try:
         with open(os.path.join(folder, PENDING_FILE)) as file:
             arguments = json.load(file)

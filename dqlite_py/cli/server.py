@@ -1,6 +1,6 @@
-"""``dqlite-py server`` as a command of click: its help, its version, and what is wrong with a flag.
+"""``dqlite-py server`` as a click command, for ``--help``, ``--version`` and usage errors.
 
-A command line that starts a server gets by without (``main``).
+A valid command line that starts a server bypasses click; see ``main``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 
 def options() -> list[click.Parameter]:
-    """Return every flag; those without effect are taken and not shown by ``--help``."""
+    """Return a click option for every flag. Flags without effect are hidden from ``--help``."""
     found: list[click.Parameter] = [
         click.Option(
             ["--config-file"],
@@ -69,17 +69,18 @@ def _show_version(ctx: click.Context, _option: click.Parameter, wanted: bool) ->
 
 
 class ServerCommand(click.Command):
-    """A command whose flags are Go's. click's options for them are made when it is to show them."""
+    """A click command with Go-style flags. Its click options are built only when needed."""
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        """Return every flag."""
+        """Return the click options, building them on first use."""
         self.params = self.params or options()
         return super().get_params(ctx)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Read the command line; raise click.UsageError if it is wrong.
+        """Parse the command line. Raises click.UsageError.
 
-        A wrong flag is answered with the nearest right one: click names all that are alike.
+        The error for an unknown flag suggests only the closest one, where click would list all
+        similar flags.
         """
         known = commands_flags()
         try:

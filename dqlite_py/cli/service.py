@@ -1,4 +1,4 @@
-"""``dqlite-py service``: this machine as a server that systemd keeps running."""
+"""``dqlite-py service``: installation and recovery of the server as a systemd service."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from dqlite_py.cli.go_flags import known_flags
 from dqlite_py.cli.nearest import GuidedGroup, nearest
 from dqlite_py.cli.snapshot_options import REVISION, TIMELINE, UNTIL
 
-# A checkout has the script at its root, an installed package among its modules.
+# install.sh is at the root of a checkout, or inside the installed package.
 _PACKAGE = Path(dqlite_py.__file__).parent
 _OF_CHECKOUT = _PACKAGE.parent / "install.sh"
 _INSTALLED = _PACKAGE / "install.sh"
-_USUAL = "/opt/dqlite-py"  # where the script puts the program, with a Python of its own or without
+_USUAL = "/opt/dqlite-py"  # where install.sh puts the program
 
-# The script's, and what the server takes besides its settings.
+# Flags of install.sh, and flags of the server that are not settings.
 _OWN_FLAGS = ("--address", "--config-file", "--dry-run", "--help", "--source", "--tls-san")
-# What people look for here, and other programs do.
+# Subcommands that users may expect here, and the programs that provide them.
 _ELSEWHERE = {
     "remove": "dqlite-py-uninstall.sh",
     "uninstall": "dqlite-py-uninstall.sh",
@@ -59,7 +59,7 @@ def install(words: tuple[str, ...]) -> None:
     script = _OF_CHECKOUT
     if not script.exists():
         script = _INSTALLED
-        if not environment.get("INSTALL_DQLITE_PY_SOURCE"):  # the program in one file names itself
+        if not environment.get("INSTALL_DQLITE_PY_SOURCE"):  # the single-file build sets this
             if sys.prefix == sys.base_prefix != _USUAL:
                 raise click.ClickException(
                     "the service needs a virtual environment that nothing else changes: python3 -m"
@@ -160,7 +160,7 @@ def _existing(path: str) -> str:
 
 
 def _require_known(words: tuple[str, ...]) -> None:
-    """Raise UsageError for a flag that does not exist; the server would say so after all else."""
+    """Raise UsageError for an unknown flag, which the server would report only at the end."""
     known = [*_OWN_FLAGS, *(f"--{name}" for name in known_flags())]
     for word in words:
         name = word.partition("=")[0].replace("--no-", "--")

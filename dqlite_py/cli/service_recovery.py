@@ -178,7 +178,7 @@ def _settings(unit: Unit, flags: Sequence[str]) -> ServerConfig:
 
 
 def _is_generated(unit: Unit) -> bool:
-    """Tell whether the unit takes its settings from the command line that install.sh wrote."""
+    """Return whether the unit takes its settings from the command line that install.sh wrote."""
     commands = re.findall(r"^\s*ExecStart\s*=.*", systemctl("cat", SERVICE), re.MULTILINE)
     is_original = len(commands) == 1 and commands[0].endswith(" server \\")
     return is_original and SAVED_FLAGS.exists() and not _settings_file(unit)

@@ -41,7 +41,7 @@ class Unit:
     groups: Sequence[int]  # the primary group first
 
     def as_user(self, *, reads_any_file: bool) -> list[str]:
-        """Return the words that run a following command as the service's user."""
+        """Return the command prefix that runs a program as the service's user."""
         if self.user.pw_uid == 0:
             return []
         ids = [f"--reuid={self.user.pw_uid}", f"--regid={self.groups[0]}"]
@@ -66,7 +66,7 @@ def systemctl(*words: str) -> str:
 
 
 def is_running() -> bool:
-    """Tell whether systemd runs the server or is trying to."""
+    """Return whether systemd is running the server or is trying to start it."""
     return systemctl("show", "--property=ActiveState", "--value", SERVICE).strip() in _RUNNING
 
 

@@ -49,7 +49,7 @@ from dqlite_py.pb import admin_pb2
 from dqlite_py.system.escaping import printable
 
 ON_DEMAND: Final = "on-demand"  # k3s's name for a snapshot that no schedule saved
-OFFLINE: Final = "offline"  # stands for the member in the name of a stopped server's snapshot
+OFFLINE: Final = "offline"  # replaces the member name in the file name of an offline snapshot
 SNAPSHOT: Final = "/dqlite.v1.Admin/Snapshot"
 RETENTION: Final = 5
 TOLD_EVERY_S: Final = 0.2
@@ -126,7 +126,7 @@ def _require_writable(path: str, recipients: Recipients) -> None:
 
 
 def _save_offline(data_dir: str, path: str, recipients: Recipients) -> Manifest:
-    from dqlite_py.backup import offline  # only here: it loads most of a server
+    from dqlite_py.backup import offline  # imported lazily, because it loads most of the server
     from dqlite_py.version import PRODUCT_VERSION
 
     source = click.get_current_context().get_parameter_source
@@ -281,7 +281,7 @@ def list_command(place: str, directory: str, verify: bool, windows: bool, output
 
 
 def _inventory(place: str, identities: Identities = NO_IDENTITIES) -> Inventory:
-    """List a destination, and say on standard error if it has no snapshots."""
+    """List a backup destination, and warn on standard error if it has no snapshots."""
     if os.path.isfile(place):
         status = f"`dqlite-py snapshot status {printable(place)}`"
         raise SnapshotRefused(

@@ -26,7 +26,7 @@ FOLDER = click.option(
 OUTPUT = click.option(
     "-o",
     "--output",
-    "-w",  # as etcdutl has it
+    "-w",  # etcdutl's name for it
     "--write-out",
     "output",
     type=click.Choice(["table", "json"]),
@@ -96,7 +96,7 @@ def warn(message: str) -> None:
 
 
 def place_of(path: str, directory: str) -> str:
-    """Return where the file lies that was named by a path, or as `list` shows it."""
+    """Return the location of a snapshot that is given as a path or as a name in ``directory``."""
     given = click.get_current_context().get_parameter_source("directory")
     is_here = given is not ParameterSource.COMMANDLINE and os.path.exists(path)
     if os.path.dirname(path) or is_here:

@@ -1,7 +1,7 @@
-"""Tables of text, as people and spreadsheets save them, read into a database.
+"""Parsing of CSV files, in the dialects that people and spreadsheets produce, for ``.import``.
 
-A file is read twice: of which types its columns are is known only at its end. So a file that can
-not go in is refused before a row of it is in.
+A file is read twice, because its column types are known only at its end. An invalid file is
+therefore rejected before any row is inserted.
 """
 
 from __future__ import annotations
@@ -21,57 +21,57 @@ import click
 from dqlite_py.records import dataclass
 
 SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
-LINES_ABOVE: Final = 3  # that a title, or who made a file, may take
-LOOKED_AT: Final = 100  # lines, to find what separates cells
-WORKBOOKS: Final = (b"PK\3\4", b"\xd0\xcf\x11\xe0")  # how .xlsx and .ods, and .xls, begin
-SQLITE: Final = b"SQLite format 3"  # how a database begins
-UTF_8: Final = "utf-8-sig"  # with the mark that Windows puts in front, or without
-CELL_MAX: Final = 64 << 20  # characters; more come of a quote that nobody closes
-END: Final = "\0end"  # behind the last line; it is a cell of its own unless a quote is open
-# As SQLite turns text into a number and back. 007, +49 and 1_000 are none, nor what loses digits.
+LINES_ABOVE: Final = 3  # an error within these lines may be caused by a title
+LOOKED_AT: Final = 100  # to detect the separator
+WORKBOOKS: Final = (b"PK\3\4", b"\xd0\xcf\x11\xe0")  # of .xlsx and .ods, and of .xls
+SQLITE: Final = b"SQLite format 3"
+UTF_8: Final = "utf-8-sig"  # with or without a byte order mark
+CELL_MAX: Final = 64 << 20  # a longer cell indicates an unclosed quote
+END: Final = "\0end"  # follows the last line, and is a cell of its own unless a quote is open
+# Only numbers that survive a round trip through SQLite: not 007, +49, 1_000 or too many digits.
 INTEGER: Final = re.compile(r"-?(?:0|[1-9]\d{0,17})")
 REAL: Final = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][-+]?\d{1,2})?")
 DIGITS_MAX: Final = 15
 WITH_COMMA: Final = re.compile(r"-?(?:0|[1-9]\d*|[1-9]\d?\d?(?:\.\d{3})+),\d+")  # 1.234,50
 NUMERIC: Final = re.compile(r"INT|REAL|FLOA|DOUB|NUM|DEC", re.IGNORECASE)
-# What a spreadsheet would take for a formula. Numbers and names such as @ann stay as they are.
+# Text that a spreadsheet would run as a formula. Numbers and names such as @ann do not match.
 FORMULA: Final = r"(?=[=+@\t\r-])(?![-+][\d\s.,()/-]*\Z)(?!@[\w.]+\Z)"
 TO_MARK: Final = re.compile(f"'*{FORMULA}")
 MARKED: Final = re.compile(f"'+{FORMULA}")
 
 
 def as_text(cell: str) -> str:
-    """Return a cell that a spreadsheet takes for text; ``from_text`` undoes it."""
+    """Prefix a cell with an apostrophe if a spreadsheet would otherwise run it as a formula."""
     return f"'{cell}" if TO_MARK.match(cell) else cell
 
 
 def from_text(cell: str) -> str:
-    """Return what was given to ``as_text``."""
+    """Remove the apostrophe that ``escape_formula`` added."""
     return cell[1:] if MARKED.match(cell) else cell
 
 
 @dataclass(slots=True)
 class Sheet:
-    """What is known of a file after it was read once."""
+    """The format and columns of a CSV file, as detected by a first pass over it."""
 
     path: str
     encoding: str
     separator: str
     names: list[str]
     has_heading: bool
-    types: list[str] = field(default_factory=list)  # of columns, if a table is to be made of it
-    short_lines: int = 0  # which have fewer cells than there are columns
+    types: list[str] = field(default_factory=list)  # inferred, for creating a table
+    short_lines: int = 0  # lines with fewer cells than there are columns
 
     def rows(self, told: Callable[[int], Any] = lambda _: None) -> Iterator[list[str]]:
-        """Yield the cells of each line below the heading; ``told`` is given the bytes read."""
+        """Yield the cells of each line below the heading. ``on_progress`` gets the file offset."""
         lines = _lines(self.path, self.encoding, self.separator, told)
         for cells in islice(lines, int(self.has_heading), None):
-            if len(cells) > 1 or len(self.names) == 1 or cells[0].strip():  # not a line of blanks
+            if len(cells) > 1 or len(self.names) == 1 or cells[0].strip():  # skip blank lines
                 yield cells
 
     @property
     def remarks(self) -> list[str]:
-        """What a reader may not expect."""
+        """Notes for the user about anything unusual in the file's format."""
         found = [] if self.separator == "," else [f"separated by {SEPARATORS[self.separator]}"]
         if not self.encoding.startswith("utf-8"):
             found.append(f"in {self.encoding}")
@@ -83,9 +83,9 @@ class Sheet:
 
 
 def look_at(path: str, columns: Sequence[str]) -> Sheet:
-    """Read a file that is to go into a table with these columns; none if there is no table yet.
+    """Detect a CSV file's format, and validate it against ``columns`` (empty for a new table).
 
-    Raises ClickException, naming the line, if it can not go in.
+    Raises ClickException, with the line number, if the file cannot be imported.
     """
     with open(path, "rb") as file:
         begins = file.read(len(SQLITE))
@@ -116,13 +116,13 @@ def look_at(path: str, columns: Sequence[str]) -> Sheet:
 
 
 def require_text(path: str, begins: bytes) -> None:
-    """Raise ClickException if a file that begins so is a database of SQLite."""
+    """Raise ClickException if ``prefix``, the start of a file, is that of a SQLite database."""
     if begins.startswith(SQLITE):
         raise click.ClickException(f"{path}: a database of SQLite: .restore FILE takes it")
 
 
 def as_number(cell: str, separator: str) -> str:
-    """Return 1234.50 for 1.234,50, as numbers are where semicolons separate; else the cell."""
+    """Convert 1.234,50 to 1234.50 in a file with semicolons. Other cells are unchanged."""
     is_number = separator == ";" and WITH_COMMA.fullmatch(cell.strip())
     return cell.replace(".", "").replace(",", ".") if is_number else cell
 
@@ -130,7 +130,7 @@ def as_number(cell: str, separator: str) -> str:
 def fitted(
     rows: Iterator[list[str]], types: Sequence[str], separator: str
 ) -> Iterator[list[str | None]]:
-    """Yield rows as a table of such columns takes them: a number that is not there is NULL."""
+    """Yield rows padded or cut to the table's columns. An empty numeric cell becomes NULL."""
     numeric = [NUMERIC.search(one) is not None for one in types]
     for row in rows:
         cells = row[: len(types)] + [""] * (len(types) - len(row))
@@ -143,7 +143,7 @@ def fitted(
 
 
 def encoding_of(path: str) -> str:
-    """Return how the text in a file is encoded."""
+    """Return the text encoding of a file: UTF-16, UTF-8, or else Windows-1252."""
     with open(path, "rb") as file:
         begins = file.read(1 << 10)
         if (encoding := encoding_that_begins(begins)) != UTF_8:
@@ -160,10 +160,10 @@ def encoding_of(path: str) -> str:
 
 
 def encoding_that_begins(begins: bytes) -> str:
-    """Return how a text is encoded that begins so, UTF-8 unless it looks like another one."""
+    """Return the text encoding that a file's first bytes indicate: UTF-16, or else UTF-8."""
     if begins.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         return "utf-16"
-    # Letters of Latin have a zero in every second place. One alone may stand in any text.
+    # In UTF-16, every second byte of Latin text is zero. A single zero byte proves nothing.
     for encoding, place in (("utf-16-le", 1), ("utf-16-be", 0)):
         if 2 * begins[place::2].count(0) > len(begins[place::2]) > 0:
             return encoding
@@ -173,10 +173,10 @@ def encoding_that_begins(begins: bytes) -> str:
 def _lines(
     path: str, encoding: str, separator: str, told: Callable[[int], Any] = lambda _: None
 ) -> Iterator[list[str]]:
-    """Yield the cells of lines that have any."""
+    """Yield the cells of each line that is not empty."""
     csv.field_size_limit(CELL_MAX)
     with open(path, "rb") as raw, TextIOWrapper(raw, encoding, newline="") as text:
-        above = len(re.findall(r"\Asep=.\s*\Z", text.readline()))  # so that a spreadsheet knows
+        above = len(re.findall(r"\Asep=.\s*\Z", text.readline()))  # Excel's separator hint
         if not above:
             text.seek(0)
         reader = csv.reader(chain(text, [END]), delimiter=separator)
@@ -197,9 +197,9 @@ def _lines(
 
 
 def _fits(path: str, encoding: str, separator: str) -> tuple[int, int]:
-    """Return how many lines have as many cells as the first, and how many these are."""
+    """Score a separator: how many lines have as many cells as the first, and that cell count."""
     widths: list[int] = []
-    with suppress(click.ClickException):  # what another separator makes of a quote
+    with suppress(click.ClickException):  # the wrong separator can make a quote look unclosed
         for cells in islice(_lines(path, encoding, separator), LOOKED_AT):
             widths.append(len(cells))  # noqa: PERF401 - those before the error count
     if not widths or widths[0] == 1:
@@ -221,10 +221,11 @@ def _is_heading(path: str, first: Sequence[str], columns: Sequence[str]) -> bool
 
 
 def _types(sheet: Sheet) -> list[str]:
-    """Return the types of the columns, having seen that each line fits."""
+    """Infer the column types, and check that no line has too many cells."""
     width = len(sheet.names)
     integers, reals, seen = [True] * width, [True] * width, [False] * width
-    marks: list[set[str]] = [set() for _ in range(width)]  # before the last digits of a number
+    # The decimal separators seen in each column.
+    marks: list[set[str]] = [set() for _ in range(width)]
     for number, cells in enumerate(sheet.rows(), 1):
         if any(cells[width:]):
             where = f"{sheet.path}: row {number}"
@@ -243,7 +244,8 @@ def _types(sheet: Sheet) -> list[str]:
                 reals[at] = integers[at] or (
                     REAL.fullmatch(cell) is not None
                     and digits <= DIGITS_MAX
-                    and not marks[at] >= {",", "."}  # beside 1,50 a 2.500 may be thousands
+                    # Next to 1,50, the dot in 2.500 may mark thousands.
+                    and not marks[at] >= {",", "."}
                 )
     kinds = zip(seen, integers, reals, strict=True)
     return [

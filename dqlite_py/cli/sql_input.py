@@ -1,4 +1,4 @@
-"""Reads the shell's standard input as lines, and reports when the writer of a pipe pauses."""
+"""Line-by-line reading of the shell's standard input, with detection of pauses in a pipe."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ READ_BYTES: Final = 64 << 10
 
 
 def lines_of(source: TextIO) -> Iterator[str]:
-    """Yield the lines of ``source``, and PAUSE whenever the next read would block.
+    """Yield the lines of ``source``, and INPUT_PAUSE whenever the next read would block.
 
     UTF-16, a byte order mark and CRLF are recognized. Raises UnicodeDecodeError.
     """

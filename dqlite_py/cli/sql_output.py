@@ -1,7 +1,7 @@
-"""Rows of SQL as text, a line at a time, so that a result need not fit into memory.
+"""Output formats for query results. They stream lines, so a result need not fit in memory.
 
-``MODES`` are those of ``--mode``. ``SQLITE3S`` are what sqlite3's own flags mean, whose output
-other programs read: without a heading unless it is asked for, and with values as they are.
+``OUTPUT_MODES`` are the values of ``--mode``. ``SQLITE3_MODES`` match sqlite3's flags, whose output
+other programs parse: no heading unless requested, and values unchanged.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from dqlite_py.system.escaping import printable
 
 Row = tuple[Any, ...]
 
-# Columns are as wide as in the first rows; a later row may stand out.
+# Column widths come from the first rows, so a later row may be misaligned.
 MEASURED_ROWS: Final = 500
 CELL_MAX_CHARACTERS: Final = 200
 BARE: Final = re.compile(r"""[^\x00-\x20"',\x7f-\U0010ffff]+""")  # in sqlite3's -csv
 
 
 def plain(value: Any) -> str:
-    """Return a value's text; blobs as SQL writes them, NULL as nothing."""
+    """Return a value as text: a blob as an SQL literal, and NULL as the empty string."""
     if value is None:
         return ""
     return f"X'{value.hex()}'" if isinstance(value, bytes) else str(value)
 
 
 def as_table(names: Sequence[str], rows: Iterator[Row], heading: bool) -> Iterator[str]:
-    """Yield a line for each row below a heading; long values are cut."""
+    """Yield an aligned table with one line per row. Long values are truncated."""
     first = [[_cell(value) for value in row] for row in islice(rows, MEASURED_ROWS)]
     names = [_cell(name) for name in names]
     widths = [max(map(width_of, column)) for column in zip(names, *first, strict=True)]
@@ -46,7 +46,7 @@ def as_table(names: Sequence[str], rows: Iterator[Row], heading: bool) -> Iterat
 
 
 def as_markdown(names: Sequence[str], rows: Iterator[Row], _heading: bool) -> Iterator[str]:
-    """Yield a table of Markdown, which has a heading always."""
+    """Yield a Markdown table, which always has a heading."""
     yield _marked(names)
     yield _marked(["---"] * len(names))
     for row in rows:
@@ -56,7 +56,7 @@ def as_markdown(names: Sequence[str], rows: Iterator[Row], _heading: bool) -> It
 def as_csv(names: Sequence[str], rows: Iterator[Row], heading: bool) -> Iterator[str]:
     """Yield comma-separated values. Source: RFC 4180.
 
-    A name or text that begins like a formula is marked, so that no spreadsheet runs it.
+    A column name or text that begins like a formula is escaped, so that no spreadsheet runs it.
     """
     texts = ([as_text(one) if isinstance(one, str) else plain(one) for one in row] for row in rows)
     for cells in chain([list(map(as_text, names))] if heading else (), texts):
@@ -67,9 +67,9 @@ def as_csv(names: Sequence[str], rows: Iterator[Row], heading: bool) -> Iterator
 
 
 def as_values(names: Sequence[str], rows: Iterator[Row], heading: bool) -> Iterator[str]:
-    """Yield comma-separated values with texts as they are, and quotes where sqlite3 has them.
+    """Yield comma-separated values with unchanged texts, quoted as sqlite3 quotes them.
 
-    A column name that begins like a formula is marked.
+    A column name that begins like a formula is escaped.
     """
     for cells in chain([tuple(map(as_text, names))] if heading else (), rows):
         yield ",".join("" if one is None else _in_quotes(plain(one)) for one in cells)
@@ -81,7 +81,7 @@ def _in_quotes(text: str) -> str:
 
 
 def as_json(names: Sequence[str], rows: Iterator[Row], _heading: bool) -> Iterator[str]:
-    """Yield an array with an object a line."""
+    """Yield a JSON array with one object per line."""
     before = "["
     for row in rows:
         values = (plain(value) if isinstance(value, bytes) else value for value in row)
@@ -93,7 +93,7 @@ def as_json(names: Sequence[str], rows: Iterator[Row], _heading: bool) -> Iterat
 def _object(values: dict[str, Any]) -> str:
     try:
         return json.dumps(values, ensure_ascii=False, allow_nan=False)
-    except ValueError:  # infinity, for which JSON has no word, but numbers of any size
+    except ValueError:  # JSON has no infinity, so write a number that overflows to it
         pairs = (json.dumps({name: one}, ensure_ascii=False) for name, one in values.items())
         return f"{{{', '.join(re.sub('Infinity$', '9e999', pair[1:-1]) for pair in pairs)}}}"
 
@@ -109,16 +109,16 @@ def as_lines(names: Sequence[str], rows: Iterator[Row], _heading: bool) -> Itera
 
 
 def as_list(names: Sequence[str], rows: Iterator[Row], heading: bool) -> Iterator[str]:
-    """Yield values with bars between them."""
+    """Yield one line per row, with the values separated by ``|``."""
     for cells in chain([names] if heading else (), rows):
         yield "|".join(map(plain, cells))
 
 
 class Style(NamedTuple):
-    """A way to print rows."""
+    """An output format for query results, and whether it prints column names."""
 
     lines: Callable[[Sequence[str], Iterator[Row], bool], Iterable[str]]
-    heading: bool = True  # unless somebody says otherwise
+    heading: bool = True  # the default; ``.headers`` overrides it
 
 
 MODES: Final = {

@@ -1,4 +1,4 @@
-"""``dqlite-py status``: one row a server, and one line for each thing that is wrong."""
+"""``dqlite-py status``: one row per server, and one line per problem."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from dqlite_py.status.findings import (
 from dqlite_py.status.wording import date_of, size_of
 from dqlite_py.system.tls.dates import AUTHORITY
 
-PATIENCE_S: Final = 3.0  # for what passes by itself; an election takes less
+PATIENCE_S: Final = 3.0  # for transient problems to clear; an election takes less
 PAUSE_S: Final = 0.1
 NOT_TOLD: Final = "-"
-# Columns that are shown where there is room, the most important first.
+# Columns that are shown only if they fit, the most important first.
 SPARE: Final = (
     "db_size",
     "term",
@@ -63,7 +63,7 @@ def command(cluster: bool, endpoints: str, tls: ClientTls, output: str) -> int:
         click.echo(f"dqlite-py: {one.text}", err=True)
     for note in _ca_notes(sight):
         click.echo(f"dqlite-py: note: {note}", err=True)
-    # Whoever watches one server by this must not end it because another one is down.
+    # A health check of one server must not fail, and get it restarted, because another is down.
     return 1 if any(cluster or not one.elsewhere for one in found) else 0
 
 
@@ -84,7 +84,7 @@ def _ca_notes(sight: Sight) -> list[str]:
 
 
 def _steady(sight: Sight, look: Callable[[Sight], Sight]) -> tuple[Sight, list[Finding]]:
-    """Look again while something is wrong that may pass; return the last look and what is left."""
+    """Survey again while a problem may be transient. Return the last view and its problems."""
     before, until_s = sight, time.monotonic() + PATIENCE_S
     while True:
         found = findings(before, sight, time.time())
@@ -95,7 +95,7 @@ def _steady(sight: Sight, look: Callable[[Sight], Sight]) -> tuple[Sight, list[F
 
 
 def status_row(sight: Sight, one: Answer) -> dict[str, Any]:
-    """Return what programs are told of a server."""
+    """Return one server's status as a row of the JSON output."""
     status, shown = one.status, one.certificate
     return {
         "endpoint": str(one.target),
@@ -144,7 +144,7 @@ def role_of(status: rpc_pb2.StatusResponse) -> str:
 
 
 def _print_members(sight: Sight, *, everybody: bool) -> None:
-    """Print who was asked, then the members that were not or are silent."""
+    """Print the servers that responded, then the members that were not queried or are down."""
     others = [one for one in sight.members if sight.answer_of(one.ID) is None]
     others.sort(key=lambda one: str(one.name))
     rows = [_answered(sight, one) for one in sight.answers]
@@ -181,7 +181,7 @@ def _answered(sight: Sight, one: Answer) -> dict[str, Any]:
 
 
 def _unheard(sight: Sight, member: rpc_pb2.Member) -> dict[str, Any]:
-    """Return what the others know of a member."""
+    """Return the row of a member without a response, from what the other members report."""
     leaders = {one.status.leader for one in sight.answers}
     versions = [one.version for one in sight.seen(member.ID) if one.version]
     if not (member.clientURLs or member.isWitness):

@@ -1,4 +1,4 @@
-"""Asking the servers of a cluster, all at the same time, what they say of themselves."""
+"""Parallel status queries to the servers of a cluster."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ from dqlite_py.status.findings import Answer, Sight, Silence, addresses
 T = TypeVar("T")
 R = TypeVar("R")
 
-AT_ONCE: Final = 16  # servers that are asked at the same time
-ROUNDS_MAX: Final = 3  # a member that serves since the last one is met in the next
+AT_ONCE: Final = 16
+ROUNDS_MAX: Final = 3  # each round can discover members that the previous one did not list
 ADVERTISE: Final = "restart it with --advertise-client-urls that clients reach"
 
 
 def survey(targets: Sequence[Target], tls: ClientTls, *, everybody: bool) -> Sight:
-    """Ask the servers at ``targets``; if ``everybody``, the other members that they name too."""
+    """Query the servers at ``targets`` and, if ``all_members``, the other members they list."""
     taken_s = time.monotonic()
     sight = _sight(taken_s, _at_once(_ask, [Conversation(one) for one in targets]))
     return _with_others(sight, tls) if everybody else sight
 
 
 def again(sight: Sight, tls: ClientTls, *, everybody: bool) -> Sight:
-    """Ask those again who answered; if ``everybody``, members that have come since too."""
+    """Query the servers that responded again and, if ``all_members``, any new members too."""
     taken_s = time.monotonic()
     asked = _at_once(
         _ask_again,
@@ -53,7 +53,7 @@ def again(sight: Sight, tls: ClientTls, *, everybody: bool) -> Sight:
 
 
 def _with_others(sight: Sight, tls: ClientTls) -> Sight:
-    """Ask the members too that those who answered name, and whom these name in turn."""
+    """Extend the view by the members that the responses list, transitively."""
     for _ in range(ROUNDS_MAX):
         others = [
             (
@@ -79,13 +79,13 @@ def _sight(taken_s: float, asked: Iterable[Answer | Silence]) -> Sight:
 
 
 def _of_member(silence: Silence, listed: Collection[str]) -> Silence:
-    """Return it without advice about wrong ports, if the address is a member's own."""
+    """Remove the advice about a wrong port if the address is one that a member advertises."""
     is_hanging = silence.reason == SILENT and str(silence.target) in listed
     return replace(silence, remedy="") if is_hanging else silence
 
 
 def _at_once(work: Callable[[T], R], items: Sequence[T]) -> list[R]:
-    """Return what ``work`` makes of each item, in order; a silent server holds up nobody."""
+    """Map ``work`` over ``items`` in threads, so that a hanging server delays no other."""
     with ThreadPoolExecutor(AT_ONCE) as pool:
         return list(pool.map(work, items))
 
@@ -128,7 +128,7 @@ def _ask_again(pair: tuple[Answer, Conversation]) -> Answer | Silence:
 
 
 def _ask_member(pair: tuple[rpc_pb2.Member, Sequence[Conversation]]) -> Answer | Silence:
-    """Return what a member says at the first of its client URLs at which anybody answers."""
+    """Query a member at the first of its client URLs that responds."""
     member, conversations = pair
     for conversation in conversations:
         found = _ask(conversation)
@@ -141,7 +141,7 @@ def _ask_member(pair: tuple[rpc_pb2.Member, Sequence[Conversation]]) -> Answer |
 
 
 def _described(server: Conversation) -> admin_pb2.DescribeResponse | None:
-    """Return what a server tells beside etcd's status, None if it does not know the call."""
+    """Return the response to Admin.Describe, or None if the server does not implement it."""
     try:
         return server.ask(
             "/dqlite.v1.Admin/Describe", admin_pb2.DescribeRequest(), admin_pb2.DescribeResponse
@@ -151,7 +151,7 @@ def _described(server: Conversation) -> admin_pb2.DescribeResponse | None:
 
 
 def _members(server: Conversation) -> tuple[rpc_pb2.Member, ...]:
-    """Return the members that a server knows; none if it does not tell this caller."""
+    """Return a server's member list, or nothing if it refuses the request."""
     try:
         found = server.ask(
             "/etcdserverpb.Cluster/MemberList",

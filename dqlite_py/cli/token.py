@@ -1,4 +1,4 @@
-"""``dqlite-py token``: the secret that new servers join with, and how it is changed."""
+"""``dqlite-py token``: showing and rotating the secret that new servers join with."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from dqlite_py.journal.datadir import AUTHORITY_FILE, PKI_DIRECTORY, TOKEN_FILE
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.ownership import as_owner_of
 
-SHOWN_MAX = 3  # of the directories that may have been meant
+SHOWN_MAX = 3
 
 
 data_dir_option = click.option(
@@ -35,7 +35,7 @@ data_dir_option = click.option(
 
 
 class TokenGroup(GuidedGroup, GuidedCommand):
-    """A group that does something by itself, and guides to its options too."""
+    """A click group that also runs without a subcommand, and so suggests options too."""
 
 
 @click.group("token", cls=TokenGroup, invoke_without_command=True)
@@ -93,7 +93,7 @@ def rotate(data_dir: str, new_token: str | None, new_token_file: str | None) -> 
 
 
 def _warn_of_ca(path: Path, token: Token | None) -> None:
-    """Say that a new token does not revoke what the former one gave access to."""
+    """Warn that a new token does not revoke the CA access that the former token gave."""
     names = common_names(str(path / PKI_DIRECTORY / AUTHORITY_FILE))
     if not any(map(is_managed_name, names)):
         return
@@ -147,7 +147,7 @@ def _authority(path: Path) -> bytes:
 
 
 def _obstacle(path: Path, error: OSError) -> str:
-    """Return why there is no token to read below ``path``, and what to do."""
+    """Return why the token below ``path`` cannot be read, and what to do about it."""
     shown = printable(str(path))
     if isinstance(error, PermissionError):
         owner = _owner(path)
@@ -164,7 +164,7 @@ def _obstacle(path: Path, error: OSError) -> str:
 
 
 def _owner(path: Path) -> str:
-    """Return whose a directory is, or the nearest one above it that can be looked at."""
+    """Return the owner of a directory, or of its nearest accessible ancestor."""
     for place in (path, *path.parents):
         try:
             owner = place.stat().st_uid
@@ -178,7 +178,7 @@ def _owner(path: Path) -> str:
 
 
 def _data_dirs(folder: Path) -> list[str]:
-    """Return flags that name the data directories in a folder, the first few by name."""
+    """Return ``--data-dir`` flags for the first few data directories inside a directory."""
     try:
         found = sorted(one.parent for one in folder.glob(f"*/{TOKEN_FILE}"))
     except OSError:

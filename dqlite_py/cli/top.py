@@ -35,11 +35,11 @@ from dqlite_py.system.escaping import printable
 OVERVIEW: Final = "/dqlite.v1.Admin/Overview"
 BARS: Final = "▁▂▃▄▅▆▇█"
 MOST_BARS: Final = 40
-FEWEST_BARS: Final = 8  # fewer say nothing
+FEWEST_BARS: Final = 8  # a narrower one is not drawn
 BEGIN, HOME, REST, END = "\x1b[?1049h\x1b[?25l", "\x1b[H", "\x1b[J", "\x1b[?25h\x1b[?1049l"
 END_OF_LINE: Final = "\x1b[K"
-PLAIN, BOLD, QUIET, WELL, WRONG = "", "1", "2", "1;32", "1;31"  # of SGR, ECMA-48 section 8.3.117
-Line = tuple[str, str]  # how it looks, and its text
+PLAIN, BOLD, QUIET, WELL, WRONG = "", "1", "2", "1;32", "1;31"  # SGR codes, ECMA-48 section 8.3.117
+Line = tuple[str, str]  # style and text
 
 
 @click.command("top", cls=GuidedCommand)
@@ -88,9 +88,9 @@ def _look(targets: list[Target]) -> dict[str, Any]:
     return found
 
 
-# --- what is drawn --------------------------------------------------------------------------------
+# --- rendering ------------------------------------------------------------------------------------
 def lines(now: Mapping[str, Any], width: int) -> Iterator[Line]:
-    """Yield what is shown of an overview on ``width`` columns."""
+    """Yield the styled lines of a cluster overview for a terminal of ``width`` columns."""
     found, members = now["findings"], now["members"]
     leader = next((one["name"] for one in members if one["role"] == "leader"), "")
     clock = time.strftime("%H:%M:%S", time.localtime(now["at_s"]))
@@ -127,7 +127,7 @@ def _table(
     rows: Sequence[tuple[Sequence[str], Sequence[Mapping[str, Any]]]],
     width: int,
 ) -> Iterator[Line]:
-    """Yield rows under their heads, each with the plot of a figure where there is room."""
+    """Yield a table, with a sparkline of each row's metric if it fits."""
     texts = [[printable(cell.replace("\u202f", " ")) for cell in cells] for cells, _ in rows]
     full = [cells for cells in texts if len(cells) == len(heads)]
     widths = [max(map(width_of, column)) for column in zip(heads, *full, strict=True)]
@@ -143,7 +143,7 @@ def _table(
 
 
 def bars(hour: Sequence[float | None], count: int, least: float) -> str:
-    """Return an hour as ``count`` bars, each as high as the highest value of its part."""
+    """Return an hour of samples as ``count`` bars, each showing the maximum of its interval."""
     ends = [at * len(hour) // count for at in range(count + 1)]
     parts = [[one for one in hour[a:b] if one is not None] for a, b in pairwise(ends)]
     top = max((max(part) for part in parts if part), default=0)
@@ -154,7 +154,7 @@ def bars(hour: Sequence[float | None], count: int, least: float) -> str:
 # --- the terminal ---------------------------------------------------------------------------------
 @contextmanager
 def _screen() -> Iterator[None]:
-    """Have the screen for ourselves, and give it back as it was."""
+    """Switch to the alternate screen with unbuffered keys, and restore the terminal on exit."""
     keys = sys.stdin.fileno() if sys.stdin.isatty() else None
     before = None if keys is None else termios.tcgetattr(keys)
     try:
@@ -190,7 +190,7 @@ def _clipped(text: str, width: int) -> str:
 
 
 def _is_over(interval_s: float) -> bool:
-    """Wait for the next look; tell whether q was pressed instead."""
+    """Wait for the next refresh. Return True early if the user pressed q."""
     until_s = time.monotonic() + interval_s
     keys = [sys.stdin] if sys.stdin.isatty() else []
     while (left_s := until_s - time.monotonic()) > 0:

@@ -73,7 +73,7 @@ def export_command() -> None:
 
 @contextmanager
 def _progress(rows: int, label: str) -> Iterator[Told]:
-    """Show a bar on standard error while rows are dealt with, if somebody looks."""
+    """Show a progress bar for ``rows`` on standard error, if that is a terminal."""
     hidden = not sys.stderr.isatty()
     with click.progressbar(
         length=rows, label=label, file=sys.stderr, hidden=hidden, update_min_steps=1000
@@ -85,7 +85,7 @@ def _warn(message: str) -> None:
     click.echo(f"warning: {escape_controls(message)}", err=True)
 
 
-# --- in -------------------------------------------------------------------------------------------
+# --- import ---------------------------------------------------------------------------------------
 @import_command.command("kine")
 @click.argument("source", metavar="STATE.DB|ENDPOINT")
 @click.argument("snapshot", metavar="SNAPSHOT.ZIP")
@@ -133,7 +133,7 @@ def _kine(source: str, tls: TlsFiles, folder: str) -> AbstractContextManager[kin
 
 
 def _take_table(source: AbstractContextManager[kine.Table], folder: str) -> Summary:
-    """Fill a new keyspace in ``folder`` from a kine table."""
+    """Fill a new keyspace in ``directory`` from a kine table."""
     with (
         source as table,
         keyspace.created(folder) as session,
@@ -210,7 +210,7 @@ import_etcd.params = [one for one in import_etcd.params if one.name != "endpoint
 def _take_server(
     urls: str, tls: ClientTls, folder: str, *, follow: bool = False, skip_hash_check: bool = False
 ) -> Summary:
-    """Fill a new keyspace in ``folder`` from a running etcd, or from a running kine."""
+    """Fill a new keyspace in ``directory`` from a running etcd or a running kine."""
     target = _first_there(parse_endpoints(urls, tls))
     try:
         path = _downloaded(target, folder)
@@ -237,7 +237,7 @@ def _take_listing(target: Target, folder: str) -> Summary:
 def _take_etcd(
     source: AbstractContextManager[Bolt], folder: str, *, followed: Target | None
 ) -> Summary:
-    """Fill a new keyspace in ``folder`` from an etcd snapshot and the changes at ``followed``."""
+    """Fill a new keyspace from an etcd snapshot, and then from the changes at ``followed``."""
     with keyspace.created(folder) as session:
         with source as bolt, _progress(2 * etcd_file.count(bolt), "imported") as told:
             compact_revision = etcd_file.take(bolt, session, told, _warn)
@@ -247,18 +247,18 @@ def _take_etcd(
 
 
 def _is_server(source: str) -> bool:
-    """Tell whether it is a server's URL, or HOST:PORT as etcdctl takes it, and no file."""
+    """Return whether ``source`` is a server's URL or HOST:PORT, rather than a file."""
     bare = _HOST_AND_PORT.fullmatch(source) is not None and not os.path.exists(source)
     return bare or source.startswith(ETCD_SCHEMES)
 
 
 def _first_there(targets: list[Target]) -> Target:
-    """Return the first that answers: API servers and k3s are given several, as they are here."""
+    """Return the first server that responds. k3s and API servers are configured with several."""
     return targets[0] if len(targets) == 1 else told_members(targets)[0]
 
 
 def _downloaded(target: Target, folder: str) -> str:
-    """Write a server's snapshot to a new file in ``folder``, and return its path."""
+    """Download a server's snapshot to a new file in ``directory``, and return its path."""
     path = os.path.join(folder, "downloaded.db")
     request = rpc_pb2.SnapshotRequest()
     with Conversation(target) as server, open(path, "wb") as file:
@@ -271,7 +271,7 @@ def _downloaded(target: Target, folder: str) -> str:
 
 
 def _follow(target: Target, follower: Follower) -> None:
-    """Add the server's changes until Ctrl-C is pressed, and then all that it has made by then."""
+    """Apply the server's changes until Ctrl-C is pressed, then catch up to its current revision."""
     click.echo(
         f"following {target} from revision {follower.revision}: let nothing write to it any more, "
         "then press Ctrl-C",
@@ -281,7 +281,7 @@ def _follow(target: Target, follower: Follower) -> None:
         while True:
             try:
                 _listen(target, follower, sys.maxsize)
-            except Unanswered as gone:  # it may be starting again
+            except Unanswered as gone:  # it may be restarting
                 click.echo(f"{escape_controls(gone.format_message())}; trying again", err=True)
                 time.sleep(RETRY_S)
     try:
@@ -296,7 +296,7 @@ def _follow(target: Target, follower: Follower) -> None:
 
 
 def _listen(target: Target, follower: Follower, revision: int) -> None:
-    """Add changes up to a revision. Raises Unanswered."""
+    """Watch the server and apply its changes up to ``revision``. Raises ServerCallFailed."""
     with Conversation(target) as server:
         while follower.revision < revision:
             create = rpc_pb2.WatchCreateRequest(
@@ -312,7 +312,8 @@ def _listen(target: Target, follower: Follower, revision: int) -> None:
                 for lease in follower.new_leases(answer.events):
                     asked = rpc_pb2.LeaseTimeToLiveRequest(ID=lease)
                     found = server.ask(TIME_TO_LIVE, asked, rpc_pb2.LeaseTimeToLiveResponse)
-                    if found.grantedTTL > 0:  # otherwise it has ended, and its keys go next
+                    # Otherwise it has expired, and its keys' deletions follow.
+                    if found.grantedTTL > 0:
                         follower.grant(lease, found.grantedTTL)
                 if answer.events:
                     follower.take(answer.events)
@@ -326,7 +327,7 @@ def _keys(summary: Summary) -> str:
 
 
 def _tell(snapshot: str, summary: Summary) -> None:
-    """Say what was taken, and how to go on."""
+    """Print what was imported, and the next step."""
     compacted = f", compacted at {summary.compact_revision}" if summary.compact_revision else ""
     click.echo(
         f"{snapshot}: {_keys(summary)}{compacted}, "
@@ -335,7 +336,7 @@ def _tell(snapshot: str, summary: Summary) -> None:
     click.echo(f"start the first server with --cluster-init --restore {snapshot}", err=True)
 
 
-# --- out ------------------------------------------------------------------------------------------
+# --- export ---------------------------------------------------------------------------------------
 @export_command.command("kine")
 @click.argument("snapshot", metavar="SNAPSHOT.ZIP")
 @click.argument("target", metavar="STATE.DB")

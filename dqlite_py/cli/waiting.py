@@ -1,4 +1,4 @@
-"""What a command says while the driver looks for a server, and when it ends that."""
+"""Feedback while the SQL driver retries unreachable servers, and an early end if that is futile."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from dqlite_py.cli.endpoints import SILENT, CallRefused, Target, Unanswered, why
 from dqlite_py.client import Error, OutcomeUnknown, TransactionLost
 from dqlite_py.client.servers import Servers
 
-SILENCE_S: Final = 1.0  # after which people wonder
+SILENCE_S: Final = 1.0  # before "still trying" is printed
 LOOK_EVERY_S: Final = 0.2
-PATIENCE_S: Final = 3.0  # with addresses where nobody can answer
-RESTART_S: Final = 6.0  # for servers that have answered before
+PATIENCE_S: Final = 3.0  # if no address can be reached
+RESTART_S: Final = 6.0  # for servers that have responded before
 
 
 @contextmanager
 def patiently(targets: Sequence[Target], give_up: Callable[[], None]) -> Iterator[None]:
-    """Say what is waited for while the driver looks for a server, and end that if it is in vain.
+    """Print a notice while the driver looks for a server, and abort if none can be reached.
 
-    A server may be starting, or electing a leader, and the driver waits for that. Where none can
-    answer, ``give_up`` is called on another thread; it has to let the driver's call fail. Raises
-    CallRefused then, which names each of ``targets``.
+    The driver keeps retrying, because a server may be starting or electing a leader. If probes show
+    that no target can respond, ``give_up`` is called on another thread and must make the driver's
+    call fail. The block then raises CallRefused with a diagnosis for each of ``targets``.
     """
     over, began_s = threading.Event(), time.monotonic()
     obstacles: list[Unanswered] = []
@@ -38,8 +38,8 @@ def patiently(targets: Sequence[Target], give_up: Callable[[], None]) -> Iterato
         while not over.wait(LOOK_EVERY_S):
             found = [(target, why_unreached(target)) for target in targets]
             if not all(one.cause for _, one in found):
-                return  # there is somebody, who has the time that an election takes
-            is_silent = any(one.cause == SILENT for _, one in found)  # or has much to do
+                return  # a server is up; give it time for an election
+            is_silent = any(one.cause == SILENT for _, one in found)  # it may be busy
             in_vain = all(one.stays for _, one in found)
             if in_vain or time.monotonic() - began_s > PATIENCE_S * (1 + is_silent):
                 obstacles.extend(Unanswered(to, one.cause, one.remedy) for to, one in found)
@@ -59,11 +59,12 @@ def patiently(targets: Sequence[Target], give_up: Callable[[], None]) -> Iterato
 
 @contextmanager
 def attentively(targets: Sequence[Target], asked: Callable[[], Servers | None]) -> Iterator[None]:
-    """Say what is waited for if servers go that have answered, and end that if it is in vain.
+    """Print a notice if servers become unreachable during a request, and abort if they stay so.
 
-    ``asked`` returns whom the driver asks. What a living server works on goes on, however long it
-    takes. Where no target can be reached for ``RESTART_S``, the driver's search ends. Raises
-    CallRefused then, which names each of ``targets``, and says whether a write may have happened.
+    ``current_servers`` returns the driver's server list. A request to a live server may take any
+    time. If no target is reachable for ``RESTART_GRACE_S``, the driver is interrupted. The block
+    then raises CallRefused with a diagnosis for each of ``targets``, and says whether a write may
+    have happened.
     """
     over = threading.Event()
     obstacles: list[Unanswered] = []
@@ -75,7 +76,7 @@ def attentively(targets: Sequence[Target], asked: Callable[[], Servers | None]) 
             servers, now_s, pause_s = asked(), time.monotonic(), LOOK_EVERY_S
             since_s = None if servers is None else servers.asking_since_s
             if servers is None or since_s is None:
-                is_lost = False  # nobody asks
+                is_lost = False  # no request is in progress
                 continue
             works = since_s == seen and not servers.failure
             if not is_lost:
@@ -89,7 +90,7 @@ def attentively(targets: Sequence[Target], asked: Callable[[], Servers | None]) 
                 has_told = True
                 _tell(targets)
             if any(one.cause == SILENT for _, one in found):
-                lost_s = now_s  # it may have much to do
+                lost_s = now_s  # it may only be busy
             if is_lost and now_s - lost_s > RESTART_S:
                 obstacles[:] = [Unanswered(to, one.cause, one.remedy) for to, one in found]
                 servers.interrupt()

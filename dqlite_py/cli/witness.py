@@ -1,6 +1,6 @@
-"""The process of a witness: ``dqlite-py server --witness`` becomes it once the witness has joined.
+"""The witness process, which ``dqlite-py server --witness`` executes once it has joined.
 
-It reads its settings, which ``cli.process`` has checked, from a file descriptor.
+It reads its settings, which ``cli.process`` has validated, from a file descriptor.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from dqlite_py.system.notify import ServiceManager
 
 log = logging.getLogger(__name__)
 
-REPORT_S = 5.0  # or half of what the watchdog allows, if that is less
+REPORT_S = 5.0  # or half of systemd's watchdog timeout, if that is less
 
 
 def become(flags: Mapping[str, Any], file: Mapping[str, Any]) -> NoReturn:
-    """Put the witness's process in the place of this one.
+    """Replace this process by the witness process.
 
-    It reads the same settings again. They may hold a secret, so they are no part of a command line.
+    The settings may contain a secret, so they are passed in a memory file and not as arguments.
     """
     settings = memory_file(json.dumps([dict(flags), dict(file)], default=str).encode())
     os.set_inheritable(settings.fileno(), True)
-    # A program that was not found by way of the working directory is not looked for there.
+    # Keep the working directory off sys.path, unless this program was found through it.
     where = [] if sys.path[0] == os.getcwd() else ["-P"]
     command = [sys.executable, *where, "-m", __name__, str(settings.fileno())]
     os.execve(sys.executable, command, os.environ | {"MALLOC_ARENA_MAX": "1"})  # noqa: S606
@@ -77,7 +77,7 @@ async def _run(config: ServerConfig) -> int:
 
 
 def main() -> int:
-    """Run the witness whose settings the given file descriptor has; return its exit code."""
+    """Run the witness with the settings in the descriptor ``argv[1]``; return the exit code."""
     with os.fdopen(int(sys.argv[1]), "rb") as settings:
         flags, file = json.load(settings)
     config = load(flags, os.environ, file)

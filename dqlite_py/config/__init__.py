@@ -1,10 +1,9 @@
-"""Settings: frozen, validated once, units in their names.
+"""Server settings: immutable, validated once, and with units in their names.
 
-``settings`` declares each of them once, for the flags of ``dqlite-py server``, the variables
-``DQLITE_PY_*`` and ``ETCD_*`` and the keys of ``--config-file``. A flag beats a variable, a
-variable beats the default; a settings file stands alone (etcd behaviour). ``UNSERVED`` are etcd's
-flags without effect here. What reads a settings file is imported where there is one: YAML takes
-its time.
+``settings`` declares each setting once, for the flags of ``dqlite-py server``, the variables
+``DQLITE_PY_*`` and ``ETCD_*``, and the keys of ``--config-file``. A flag overrides a variable, and
+a settings file replaces both (etcd behaviour). ``UNSUPPORTED_FLAGS`` are etcd's flags that have no
+effect here. ``settings_file`` is imported only when needed, because YAML is slow to import.
 """
 
 from __future__ import annotations

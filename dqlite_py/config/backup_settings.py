@@ -21,7 +21,7 @@ ONE_TIME_FLAGS: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class SnapshotConfig:
-    """Snapshots of the cluster that this server saves by itself."""
+    """Settings for automatic snapshots and for the archive of changes."""
 
     schedule: str = setting(
         "snapshot-schedule",
@@ -76,7 +76,7 @@ def _optional_cluster_id(name: str, value: Any) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class RestoreConfig:
-    """The state that ``--restore`` or ``--cluster-reset-restore-path`` takes from a backup."""
+    """Settings that select which state of a backup is restored, and the key to decrypt it."""
 
     until: str = setting(
         "restore-until",
@@ -114,7 +114,7 @@ class RestoreConfig:
 
 @dataclass(frozen=True, slots=True)
 class ResetConfig:
-    """How a stopped member becomes a new cluster: with its own data, or with that of a backup."""
+    """Settings that turn a stopped member into a new cluster, with its own data or a backup's."""
 
     ends: bool = setting(
         "cluster-reset",

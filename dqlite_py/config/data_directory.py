@@ -1,6 +1,7 @@
-"""Where a member's data lies: found out once, and whether a server could keep it there at all.
+"""Validation of the paths of the data directory and the snapshot directory.
 
-Of its snapshots' folder only what no disk that comes back would mend.
+The snapshot directory may be on a disk that is temporarily missing, so it is only checked for
+mistakes that mounting the disk would not fix.
 """
 
 from __future__ import annotations
@@ -15,18 +16,18 @@ from dqlite_py.errors import InvalidSetting
 
 log = logging.getLogger(__name__)
 
-LONGEST_BYTES = 480  # SQLite takes paths of up to 512, and the databases lie further down
-NEW_MEMBER_BYTES = 18 << 20  # two segments of the log, and a little
+LONGEST_BYTES = 480  # SQLite allows 512, and the databases are in subdirectories
+NEW_MEMBER_BYTES = 18 << 20  # for a new member: two log segments and a little more
 SILENT_S = 5.0
 LOOK_S = 1.0
 OWN_NAMES = ("LOCK", "identity.json", "manifest", "token", "raft", "db", "pki")
 ELSEWHERE = "name another directory"
 PEER_URLS_FILE = "peer-urls.json"
-"""Where others were to reach the member at its last start. A hint: it may be missing."""
+"""The peer URLs that the member advertised at its last start. Only a hint: it may be missing."""
 
 
 def last_peer_urls(folder: str) -> tuple[str, ...]:
-    """Return where others were to reach the member that has its data in ``folder``, if known."""
+    """Return the peer URLs that the member in this data directory last advertised, if known."""
     try:
         with open(f"{folder}/{PEER_URLS_FILE}", encoding="utf-8") as file:
             return tuple(map(str, json.load(file)["peer_urls"]))
@@ -40,10 +41,10 @@ def has_member(folder: str) -> bool:
 
 
 def data_directory(path: str) -> str:
-    """Return where ``path`` leads, without links and relative parts.
+    """Return the absolute path of the data directory, with symbolic links resolved.
 
-    So it stays the same wherever the process goes later. Nothing is made. Raises InvalidSetting
-    when no server of this user could have its data there. A disk that does not answer is told of.
+    Creates nothing. Raises InvalidSetting if a server running as this user could not store its data
+    there. Logs a warning if the disk does not respond.
     """
     silent = Timer(SILENT_S, log.warning, (f"the disk of {path} does not answer; still waiting",))
     silent.daemon = True
@@ -55,9 +56,9 @@ def data_directory(path: str) -> str:
 
 
 def require_snapshot_folder(path: str, setting: str = "snapshot-dir") -> None:
-    """Raise InvalidSetting if ``path`` can be no folder, because a file is in its place.
+    """Raise InvalidSetting if ``path`` or one of its ancestors is a file.
 
-    Its disk need not be there, nor answer: a server goes on without snapshots.
+    A missing or hanging disk is no error, because a server can run without snapshots.
     """
     files: list[str] = []
 
@@ -106,7 +107,7 @@ def _usable(path: str) -> str:
 
 
 def _require_room(path: str) -> None:
-    """Refuse to begin what would stop within seconds; a member with data knows how to go on."""
+    """Refuse to create a member that would fill the disk within seconds."""
     room = os.statvfs(path)
     free_bytes = room.f_bavail * room.f_frsize
     if free_bytes < NEW_MEMBER_BYTES:
@@ -117,7 +118,7 @@ def _require_room(path: str) -> None:
 
 
 def _require_target(path: str) -> None:
-    """Refuse a link to nowhere: to make what it names would begin anew beside a missing disk."""
+    """Refuse a dangling link: its disk may be unmounted, and a new member would start empty."""
     link = os.path.abspath(path)
     while link != os.path.dirname(link):
         if os.path.islink(link) and not os.path.exists(link):

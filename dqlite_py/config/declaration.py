@@ -15,27 +15,27 @@ ETCD_ENV_PREFIX = "ETCD_"
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One setting: its flag name without dashes in front, how it is read, and its default.
+    """A server setting: its flag name without the leading dashes, its parser and its default.
 
-    A variable that is empty is as good as none (etcd behaviour), unless it ``may_be_empty``.
+    An empty environment variable counts as unset (etcd behaviour), unless ``may_be_empty`` is set.
     """
 
     name: str
     parse: Callable[[str, Any], Any]
-    default: Any  # as it would be written
+    default: Any  # unparsed, as a user would write it
     summary: str
     is_secret: bool = False
     may_be_empty: bool = False
-    only_for: str = ""  # the port, if the other one of TLS has no such setting
+    only_for: str = ""  # for a TLS setting that only one of the ports has
 
     @property
     def is_switch(self) -> bool:
-        """Tell whether its flag needs no value."""
+        """Whether the flag is boolean, and so needs no value."""
         return self.parse is parsing.switch
 
     @property
     def variable(self) -> str:
-        """Return the name of its environment variable."""
+        """The name of the setting's environment variable."""
         return variable(self.name)
 
 
@@ -47,7 +47,7 @@ def variable(name: str, prefix: str = ENV_PREFIX) -> str:
 def setting(
     name: str, parse: Callable[[str, Any], Any], default: Any, summary: str, **more: Any
 ) -> Any:
-    """Declare a field that the operator sets; the arguments are those of ``Setting``."""
+    """Declare a dataclass field as a server setting. The arguments are those of ``Setting``."""
     declared = Setting(name, parse, default, summary, **more)
     return field(
         default=parse(name, default), repr=not declared.is_secret, metadata={"setting": declared}

@@ -1,4 +1,4 @@
-"""Addresses as URLs: TCP under HTTP or HTTPS, and sockets in the file system."""
+"""Network addresses written as URLs: TCP with HTTP or HTTPS, and Unix sockets."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ TCP_SCHEMES = ("http", "https")
 UNIX_SCHEMES = ("unix", "unixs")
 ALL_SCHEMES = TCP_SCHEMES + UNIX_SCHEMES
 WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # noqa: S104 - recognised, not listened on
-LABEL_LIMIT = 64  # bytes; a label of a name is shorter (RFC 1035)
+LABEL_LIMIT = 64  # a label must be shorter (RFC 1035)
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One address taken from a URL; ``str()`` gives the URL back.
+    """An address parsed from a URL. ``str()`` returns the URL.
 
-    Of a unix socket, ``host`` is empty, ``port`` is 0 and ``path`` names the socket: all that
-    follows ``unix://``, relative to the working directory unless a third slash begins it (etcd
+    For a Unix socket, ``host`` is empty, ``port`` is 0, and ``path`` is everything after
+    ``unix://``. That path is relative to the working directory unless it begins with a slash (etcd
     behaviour).
     """
 
@@ -31,7 +31,7 @@ class Endpoint:
 
     @classmethod
     def parse(cls, setting: str, url: str, schemes: Sequence[str] = ALL_SCHEMES) -> Endpoint:
-        """Return the endpoint of ``url``; raise InvalidSetting naming ``setting`` if it is none."""
+        """Parse ``url``. Raises InvalidSetting for ``setting`` if the URL is invalid."""
         scheme, separator, rest = url.partition("://")
         if separator and scheme in UNIX_SCHEMES and scheme in schemes:
             if not rest or not rest.isprintable():
@@ -41,7 +41,7 @@ class Endpoint:
             parts = urlsplit(url)
             port = parts.port
             if not _is_plain(parts.hostname or ""):
-                # The network would refuse it later, and not as something that can not be reached.
+                # Otherwise connecting would fail later, with an error that is no OSError.
                 (parts.hostname or "").encode("idna")
         except ValueError:
             raise InvalidSetting(setting=setting, reason=f"{url!r} is not a URL") from None
@@ -58,27 +58,27 @@ class Endpoint:
 
     @property
     def secure(self) -> bool:
-        """Tell whether TLS is spoken there."""
+        """Whether the scheme requires TLS."""
         return self.scheme in {"https", "unixs"}
 
     @property
     def is_unix(self) -> bool:
-        """Tell whether this is a socket in the file system."""
+        """Whether this is a Unix socket."""
         return self.scheme in UNIX_SCHEMES
 
     @property
     def is_loopback(self) -> bool:
-        """Tell whether only this machine reaches it there."""
+        """Whether the host is a loopback address, which only this machine can reach."""
         return self.host in {"localhost", "::1"} or self.host.startswith("127.")
 
     @property
     def is_everywhere(self) -> bool:
-        """Tell whether it means all addresses, so that others can not dial it."""
+        """Whether the host means all interfaces, so that other machines cannot dial it."""
         return not self.is_unix and self.host in WILDCARD_HOSTS
 
     @property
     def address(self) -> str:
-        """Return ``host:port``, an IPv6 host in brackets; of a unix socket its path."""
+        """``host:port`` with an IPv6 host in brackets, or the path of a Unix socket."""
         if self.is_unix:
             return self.path
         host = f"[{self.host}]" if ":" in self.host else self.host
@@ -89,5 +89,5 @@ class Endpoint:
 
 
 def _is_plain(host: str) -> bool:
-    """Tell whether a host is a name that needs none of the tables of all scripts: a megabyte."""
+    """Return whether a host name is valid without the IDNA tables, which take a megabyte."""
     return host.isascii() and all(0 < len(label) < LABEL_LIMIT for label in host.split("."))

@@ -1,8 +1,7 @@
-"""etcd's flags and feature gates that change nothing here, and what is said of them.
+"""etcd's flags and feature gates that have no effect here, each with the reason.
 
-Together with SETTINGS these are all flags of etcd 3.5, 3.6 and 3.7: none is unknown. One given
-with etcd's own default is accepted without a word, since it asks for nothing. A flag moves from
-here to SETTINGS when the server begins to honour it.
+Together with SETTINGS, these are all flags of etcd 3.5, 3.6 and 3.7. A flag that is set to etcd's
+default is accepted silently. A flag moves from here to SETTINGS when the server implements it.
 """
 
 from __future__ import annotations
@@ -17,21 +16,21 @@ from dqlite_py.records import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Unserved:
-    """One flag of etcd's. Another value than ``default`` is warned of, or ``refused``."""
+    """An etcd flag without effect. A non-default value is a warning, or an error if refused."""
 
     name: str
     parse: Callable[[str, Any], Any]
-    default: Any  # etcd's, as its command line has it
+    default: Any  # etcd's default, as written on its command line
     reason: str
     refused: bool = False
 
     @property
     def is_switch(self) -> bool:
-        """Tell whether it needs no value."""
+        """Whether the flag is boolean, and so needs no value."""
         return self.parse is parsing.switch
 
 
-_number = parsing.integer(None, 2**64 - 1)  # whatever etcd takes: it has no effect
+_number = parsing.integer(None, 2**64 - 1)  # any value that etcd accepts
 
 
 def _switch(name: str, default: bool, reason: str) -> Unserved:
@@ -208,7 +207,7 @@ ONCE_EXPERIMENTAL = frozenset(
 
 
 def names_of(name: str) -> tuple[str, ...]:
-    """Return the names that a flag has, the one that wins first."""
+    """Return all names of a flag in order of precedence, including any ``experimental-`` form."""
     return (name, f"experimental-{name}") if name in ONCE_EXPERIMENTAL else (name,)
 
 
@@ -228,13 +227,13 @@ WITHOUT_EFFECT: Mapping[str, tuple[bool, str]] = {
     "StopGRPCServiceOnDefrag": (False, "defragmentation stops nobody"),
     "TxnModeWriteWithSharedBuffer": (True, "the store is SQLite"),
 }
-# By gate, all of them alpha: the switch that it stands for.
+# The gates that stand for a boolean flag. All of them are alpha gates.
 SWITCHES: Mapping[str, str] = {"InitialCorruptCheck": "initial-corrupt-check"}
 EVERY = frozenset((*WITHOUT_EFFECT, *SWITCHES, ALL_ALPHA, ALL_BETA))
 
 
 def feature_gates(setting: str, value: Any) -> tuple[tuple[str, bool], ...]:
-    """Return the gates that were named, and whether they are to be open."""
+    """Parse ``--feature-gates`` into pairs of a gate's name and whether it is enabled."""
     named = value.items() if isinstance(value, dict) else _pairs(setting, value)
     found = {}
     for name, is_open in named:
@@ -255,13 +254,13 @@ def _pairs(setting: str, value: Any) -> list[tuple[str, str]]:
 
 
 def switched(gates: Mapping[str, bool]) -> dict[str, bool]:
-    """Return the switches that are set by gates: each by its own name, or with all alpha gates."""
+    """Return the boolean flags that ``gates`` set, by a gate's own name or through AllAlpha."""
     named = {gate: gates.get(gate, gates.get(ALL_ALPHA)) for gate in SWITCHES}
     return {SWITCHES[gate]: is_open for gate, is_open in named.items() if is_open is not None}
 
 
 def ineffective(gates: Mapping[str, bool]) -> list[str]:
-    """Return one line for each gate that was set to no effect."""
+    """Return a warning for each gate that has a non-default value but no effect."""
     lines = []
     for name, is_open in gates.items():
         default, reason = WITHOUT_EFFECT.get(name, (is_open, ""))

@@ -1,6 +1,6 @@
-"""From flags, variables and a settings file to one validated ServerConfig.
+"""Merging of flags, environment variables and a settings file into a validated ServerConfig.
 
-Here is what settings of several places mean for each other.
+This module holds the defaults and checks that depend on several settings.
 """
 
 from __future__ import annotations
@@ -37,17 +37,18 @@ from dqlite_py.errors import InvalidSetting
 
 DEFAULT_PEER_URLS: Final = MemberConfig().listen_peer_urls
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
-TOKEN_FILE_BYTES: Final = 64 << 10  # more is no token, whatever it is
+TOKEN_FILE_BYTES: Final = 64 << 10
 SEAL: Final = re.compile("format [0-9]+ check [0-9a-f]+")
 
 
 def load(
     flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]
 ) -> ServerConfig:
-    """Merge the three sources and validate the result; keys of flags and file are setting names.
+    """Merge the three sources and validate the result. Raises InvalidSetting.
 
-    A flag whose value is None was not given. A file that is not empty stands alone; otherwise a
-    flag beats a variable (etcd behaviour). Raises InvalidSetting.
+    The keys of ``flags`` and ``file`` are setting names, and a flag whose value is None was not
+    given. A file that is not empty replaces the other sources; otherwise a flag overrides a
+    variable (etcd behaviour).
     """
     try:
         return _load(flags, environ, file)
@@ -60,7 +61,7 @@ def _load(
 ) -> ServerConfig:
     sources = Sources(flags, environ, file)
     if isinstance(file, SettingsFile) and file.is_blank and sources.find("data-dir") is None:
-        # Cut short by a full disk, say, it would found a new cluster in the default directory.
+        # A file truncated by a full disk would bootstrap a new cluster in the default directory.
         raise file.refused("there is no setting in it; for the defaults leave --config-file out")
     values = {one.name: sources.value(one) for one in SETTINGS}
     gates = dict(values["feature-gates"])
@@ -89,7 +90,7 @@ def _load(
 
 
 def _unfit(sources: Sources, *, is_witness: bool) -> list[Notice]:
-    """Return what was given and is for a server only, or for a witness only."""
+    """Return notices for server settings given to a witness, or witness settings to a server."""
     if is_witness:
         reason = "a witness serves no clients"
         given = [sources.find("listen-client-urls"), sources.find("advertise-client-urls")]
@@ -125,10 +126,11 @@ def _idle_backup_settings(sources: Sources, values: Mapping[str, Any]) -> list[N
 
 
 def _listed(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
-    """Return the peer URLs that ``--initial-cluster`` has for this server, if it has others too.
+    """Derive this server's peer URLs from ``--initial-cluster``, if that lists several members.
 
-    So the same line can start every server, and so can what ``etcdctl member add`` prints, which
-    has the advertised URLs too. ``listens`` tells that the URLs to listen at are given.
+    This lets the same command line start every server. It also supports the output of ``etcdctl
+    member add``, which includes the advertised URLs. ``listens`` is whether ``--listen-peer-urls``
+    was given.
     """
     listed = dict(values["initial-cluster"])
     if len(listed) < 2 or values["name"] not in listed:
@@ -139,10 +141,10 @@ def _listed(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
 
 
 def _joining(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
-    """Return the peer URLs of a server that joins one of another machine, unless it has its own.
+    """Derive peer URLs for a server that joins a remote cluster and was given none.
 
-    It listens at every address, and the others reach it at the one from which it reaches them. If
-    none is known, as on a machine without network, it tells the default, by which nobody joins.
+    The server listens on all interfaces, and advertises the local address of its route to the
+    cluster. Without a route it advertises the default, with which the join fails.
     """
     endpoints = [Endpoint.parse("listen-peer-urls", url) for url in values["listen-peer-urls"]]
     is_open = not listens or any(one.is_everywhere for one in endpoints)
@@ -165,9 +167,9 @@ def _joining(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
 
 
 def _as_before(data_dir: str) -> dict[str, Any]:
-    """Return the peer URLs of a member that is started on its data and says nothing of them.
+    """Return the peer URLs of the last start, for a member that is restarted without any.
 
-    It joined by ``--server``, say, which a later start does not need.
+    They may have been derived from ``--server``, which a restart does not need.
     """
     urls = last_peer_urls(data_dir)
     if not urls:
@@ -184,9 +186,9 @@ def _as_before(data_dir: str) -> dict[str, Any]:
 
 
 def address_towards(urls: Sequence[str]) -> str:
-    """Return this machine's address on the way to the first of ``urls`` that has one, or "".
+    """Return this machine's source address for the first routable URL in ``urls``, or "".
 
-    The system chooses a route for a datagram that is never sent.
+    Connecting a UDP socket makes the kernel choose a route without sending anything.
     """
     for url in urls:
         endpoint = Endpoint.parse("server", url)
@@ -200,7 +202,7 @@ def address_towards(urls: Sequence[str]) -> str:
 
 
 def _where_to_listen(url: str) -> str:
-    """Return ``url``, or every address if it has a name: a host may know its own as 127.0.1.1."""
+    """Return ``url``, with a host name replaced by 0.0.0.0, as it may resolve to 127.0.1.1."""
     endpoint = Endpoint.parse("initial-cluster", url)
     is_address = ":" in endpoint.host or endpoint.host.replace(".", "").isdecimal()
     if is_address or endpoint.host in LOOPBACK_HOSTS:
@@ -209,7 +211,7 @@ def _where_to_listen(url: str) -> str:
 
 
 def _addresses(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what others are told of where this server listens."""
+    """Return the peer and client URLs that this server advertises."""
     for setting in ("listen-client-urls", "listen-peer-urls"):
         if not values[setting]:
             raise InvalidSetting(setting=setting, reason="at least one URL is needed")
@@ -224,9 +226,10 @@ def _addresses(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _at_host_of(peer_urls: Sequence[str], listened: Sequence[str]) -> tuple[str, ...]:
-    """Return where clients reach a server that listens to them at every address.
+    """Return the client URLs to advertise for a server that listens on a wildcard address.
 
-    That is where its peers do. Empty if it names addresses, or its peers are on this machine only.
+    They use the host of the advertised peer URL. The result is empty if no client URL is a
+    wildcard, or if the peer URL is local to this machine.
     """
     endpoints = [Endpoint.parse("listen-client-urls", url) for url in listened]
     host = Endpoint.parse("initial-advertise-peer-urls", peer_urls[0]).host
@@ -238,10 +241,11 @@ def _at_host_of(peer_urls: Sequence[str], listened: Sequence[str]) -> tuple[str,
 
 
 def _advertised(values: Mapping[str, Any], setting: str, listened: str) -> tuple[str, ...]:
-    """Return what others are told. One can not be reached at every address, so that is no default.
+    """Return the URLs to advertise: the given ones, or else the listen URLs.
 
-    Whoever asks for it gets it, with a warning, as long as there are no other members to reach this
-    one: etcd takes it, and so do its examples for a lone server.
+    A wildcard address cannot be dialed, so it is never the default. An explicit wildcard is
+    accepted with a warning, as in etcd's examples for a single server, unless it is the peer URL of
+    a server that has peers.
     """
     given: tuple[str, ...] = values[setting]
     has_others = bool(values["server"]) or len(values["initial-cluster"]) > 1
@@ -257,7 +261,7 @@ def _unreachable_at(url: str, values: Mapping[str, Any], setting: str) -> Invali
         reason = f"{url} can not be reached by others, name a real address"
         return InvalidSetting(setting=setting, reason=reason)
     listed, name = dict(values["initial-cluster"]), values["name"]
-    if len(listed) > 1 and name not in listed:  # where the address would have come from
+    if len(listed) > 1 and name not in listed:  # the address would have come from that list
         reason = f"{name} is none of {', '.join(listed)} in --initial-cluster"
         return InvalidSetting(setting="name", reason=reason)
     example = str(replace(Endpoint.parse(setting, url), host="ADDRESS"))
@@ -275,7 +279,7 @@ def _unreachable(values: Mapping[str, Any]) -> list[Notice]:
 
 
 def _token(values: Mapping[str, Any]) -> str:
-    """Return the cluster's secret, which may be in a file."""
+    """Return the cluster's secret from ``--token`` or ``--token-file``."""
     token, path = values["token"], values["token-file"]
     if path and token:
         raise InvalidSetting(setting="token-file", reason="give --token or --token-file, not both")
@@ -283,7 +287,7 @@ def _token(values: Mapping[str, Any]) -> str:
 
 
 def read_token(path: str) -> str:
-    """Return the token in a file as people save it: any line end, UTF-8 or 16, blanks around it."""
+    """Read a token from a UTF-8 or UTF-16 file, ignoring line endings and surrounding spaces."""
     try:
         with open(path, "rb") as file:
             data = file.read(TOKEN_FILE_BYTES)
@@ -291,9 +295,9 @@ def read_token(path: str) -> str:
         raise InvalidSetting(setting="token-file", reason=f"{path}: {error.strerror}") from None
     lines = [line.strip() for line in _decoded(path, data).splitlines()]
     found = [line for line in lines if line]
-    if len(found) == 2 and SEAL.fullmatch(found[1]):  # the file that a member keeps itself
+    if len(found) == 2 and SEAL.fullmatch(found[1]):  # a member's own token file
         del found[1]
-    if not found:  # as of a secret that is not there yet: no reason to make one up
+    if not found:  # the secret may not be provisioned yet, so do not generate one
         raise InvalidSetting(setting="token-file", reason=f"{path} is empty")
     if len(found) > 1:
         reason = f"{path} has {len(found)} lines; a token is one"
@@ -305,7 +309,7 @@ def read_token(path: str) -> str:
 
 
 def _decoded(path: str, data: bytes) -> str:
-    """Return the text of a file, whose first bytes may say how it is encoded."""
+    """Decode a token file as UTF-8, or as UTF-16 if it has a byte order mark."""
     is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
         text = data.decode("utf-16" if is_wide else "utf-8-sig")
@@ -318,7 +322,7 @@ def _decoded(path: str, data: bytes) -> str:
 
 
 def _require_tls_for(config: ServerConfig) -> None:
-    """Refuse settings of TLS that do not fit each other, or the URLs that are listened at."""
+    """Reject TLS settings that contradict each other or the listen URLs."""
     own, security = config.member, config.security
     listened = (*own.listen_client_urls, *config.serving.http_urls, *own.listen_metrics_urls)
     _require_whole(security.client, CLIENTS, listened)
@@ -360,7 +364,7 @@ def _require_both(cert_file: str, key_file: str, prefix: str) -> None:
 
 
 def _require_plain(urls: Sequence[str], port: Port) -> None:
-    """etcd's refusal of an https URL without a certificate."""
+    """Reject an https URL on a port without a certificate, with etcd's message."""
     for url in urls:
         if Endpoint.parse("listen-urls", url).secure:
             prefix = port.prefix

@@ -1,8 +1,8 @@
-"""Every setting of a server, each declared once: its flag, its values, its default, its place.
+"""The declarations of all server settings, each with its flag, parser, default and help text.
 
-A field that is a ``setting`` is a flag of ``dqlite-py server``, two variables and a key of the
-settings file; the class that it stands in is where the server finds its value. So a new setting
-is one field here, or in ``backup_settings`` if it concerns backups or recovery.
+A field declared with ``setting`` becomes a flag of ``dqlite-py server``, two environment variables
+and a key of the settings file. To add a setting, add one field here, or in ``backup_settings`` if
+it concerns backups or recovery.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ ELECTION_TIMEOUT_MAX_MS = 50_000  # etcd's upper bound
 ELECTION_TIMEOUT_MIN_HEARTBEATS = 5  # etcd's lower bound
 ELECTION_TIMEOUT_GROWTH_MAX = 10
 SNAPSHOT_COUNT = 10_000
-QUOTA_BYTES = 2 * 1024**3  # what etcd means by 0
-STREAMS_MAX = 2**32 - 1  # what etcd calls math.MaxUint32, its default
+QUOTA_BYTES = 2 * 1024**3  # etcd's default, selected by 0
+STREAMS_MAX = 2**32 - 1  # etcd's default, math.MaxUint32
 LOG_FORMATS = ("console", "json")
 BASIC, EXTENSIVE = "basic", "extensive"
 TLS_VERSIONS = ("TLS1.2", "TLS1.3")
@@ -35,12 +35,12 @@ TOKEN_TTL_S = 300  # etcd's default
 COST_MIN, COST_DEFAULT, COST_MAX = 4, 10, 31  # bcrypt's own bounds
 PERIODIC, REVISION = "periodic", "revision"
 RETENTION = "auto-compaction-retention"
-RETENTION_MOST_DIGITS = 18  # so many fit into 64 bits in any case
+RETENTION_MOST_DIGITS = 18  # always fits in 64 bits
 
 
 @dataclass(frozen=True, slots=True)
 class MemberConfig:
-    """Who this member is and where it listens. URLs are as ``Endpoint`` gives them back."""
+    """This member's name, data directory and URLs. URLs are normalized by ``Endpoint``."""
 
     name: str = setting(
         "name", parsing.member_name, "default", "Human-readable name of this member."
@@ -76,11 +76,11 @@ class MemberConfig:
         "URLs of /metrics, /health, /livez, /readyz, /version; empty: off.",
         may_be_empty=True,
     )
-    metrics_must_listen: bool = True  # the URLs were asked for; the default's port may be taken
+    metrics_must_listen: bool = True  # false for the default URL, whose port may be in use
 
     @property
     def is_for_clients_here(self) -> bool:
-        """Whether other members reach this one, but no clients of theirs do."""
+        """Whether the member advertises remote peer URLs, but only local client URLs."""
         clients = [Endpoint.parse("", url) for url in self.advertise_client_urls]
         peers = [Endpoint.parse("", url) for url in self.advertise_peer_urls]
         return all(one.is_unix or one.is_loopback for one in clients) and not any(
@@ -90,7 +90,7 @@ class MemberConfig:
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """Timing of consensus."""
+    """Raft settings: timeouts, log trimming, pre-vote and learners."""
 
     heartbeat_interval_ms: int = setting(
         "heartbeat-interval", parsing.integer(1, 10_000), 100, "Heartbeat interval in ms."
@@ -126,7 +126,7 @@ class RaftConfig:
         1,
         "Most learners that stay learners (member add --learner).",
     )
-    fits_distance: bool = True  # the election timeout: it was not given
+    fits_distance: bool = True  # the election timeout was not set, so it may grow
 
     def __post_init__(self) -> None:
         heartbeat_ms, election_ms = self.heartbeat_interval_ms, self.election_timeout_ms
@@ -139,23 +139,23 @@ class RaftConfig:
 
     @property
     def election_ticks(self) -> int:
-        """Return the election timeout in ticks of one heartbeat interval each."""
+        """The election timeout in ticks, where one tick is a heartbeat interval."""
         return self.election_timeout_ms // self.heartbeat_interval_ms
 
     @property
     def election_ticks_max(self) -> int:
-        """Return up to where the election timeout may grow with the distance, in such ticks."""
+        """The limit, in ticks, up to which the election timeout grows with the peers' RTT."""
         return self.election_ticks * (ELECTION_TIMEOUT_GROWTH_MAX if self.fits_distance else 1)
 
     @property
     def catch_up_entries(self) -> int:
-        """Return how many entries a trim leaves for members that are behind."""
+        """The number of entries that a log trim retains for lagging members."""
         return self.snapshot_catchup_entries or self.snapshot_count // 2
 
 
 @dataclass(frozen=True, slots=True)
 class LimitConfig:
-    """Bounds on what clients may ask."""
+    """Limits on the database size, on client requests and on SQL statements."""
 
     quota_backend_bytes: int = setting(  # negative: no quota
         "quota-backend-bytes",
@@ -205,7 +205,7 @@ class LimitConfig:
 
 @dataclass(frozen=True, slots=True)
 class JoinConfig:
-    """What to do on an empty data directory; ignored on one that belongs to a cluster."""
+    """Settings for bootstrapping or joining a cluster; ignored once the member has data."""
 
     initial_cluster: tuple[tuple[str, tuple[str, ...]], ...] = setting(  # names and peer URLs
         "initial-cluster",
@@ -231,7 +231,7 @@ class JoinConfig:
     server: tuple[str, ...] = setting(
         "server", parsing.urls(TCP_SCHEMES), "", "Client URLs of members of the cluster to join."
     )
-    token: str = setting(  # that of ``token_file``, if there is one
+    token: str = setting(  # read from ``token_file`` if that is set
         "token", parsing.text, "", "Secret shared by all members of a cluster.", is_secret=True
     )
     token_file: str = setting("token-file", parsing.text, "", "File that holds the token.")
@@ -287,15 +287,15 @@ class JoinConfig:
 
     @property
     def must_exist(self) -> bool:
-        """Tell whether the cluster is there already, so that this server may found none."""
+        """Whether the server may only join an existing cluster, and never bootstrap one."""
         return self.cluster_state == "existing"
 
 
 @dataclass(frozen=True, slots=True)
 class ServingConfig:
-    """What clients meet. Seconds of ``math.inf`` mean never."""
+    """Settings of the client ports. A duration of ``math.inf`` means never."""
 
-    http_urls: tuple[str, ...] = setting(  # where pages and gateway are served without gRPC
+    http_urls: tuple[str, ...] = setting(  # for HTTP pages and the JSON gateway, without gRPC
         "listen-client-http-urls",
         parsing.urls(TCP_SCHEMES),
         "",
@@ -350,7 +350,7 @@ class ServingConfig:
 
 @dataclass(frozen=True, slots=True)
 class ObservingConfig:
-    """What an operator sees. Seconds of ``math.inf`` mean that nothing counts as slow."""
+    """Settings for logs and metrics. A threshold of ``math.inf`` means that nothing is slow."""
 
     log_level: str = setting(
         "log-level", parsing.log_level, "info", f"One of {', '.join(parsing.LOG_LEVELS)}."
@@ -391,13 +391,13 @@ class ObservingConfig:
 
     @property
     def has_call_durations(self) -> bool:
-        """Tell whether there is grpc_server_handling_seconds."""
+        """Whether the histogram grpc_server_handling_seconds is exported."""
         return self.metrics == EXTENSIVE
 
 
 @dataclass(frozen=True, slots=True)
 class UpkeepConfig:
-    """What is compacted and compared by itself; zeros mean that nothing is."""
+    """Settings for automatic compaction and corruption checks. Zero disables a task."""
 
     feature_gates: tuple[tuple[str, bool], ...] = setting(
         "feature-gates",
@@ -448,18 +448,18 @@ class UpkeepConfig:
 
     @property
     def compact_after_s(self) -> float:
-        """Return the age up to which history is kept."""
+        """The age up to which history is retained; 0 unless compaction is periodic."""
         return self._retained()[0]
 
     @property
     def compact_revisions(self) -> int:
-        """Return how many of the newest revisions are kept."""
+        """The number of revisions that are retained; 0 unless compaction is by revision."""
         return self._retained()[1]
 
     def _retained(self) -> tuple[float, int]:
-        """Return (seconds, revisions): a bare number is hours, or revisions (etcd behaviour).
+        """Return (seconds, revisions). A bare number means hours or revisions (etcd behaviour).
 
-        etcd also reads a duration in the mode of revisions, as its nanoseconds; here it is refused.
+        In revision mode, etcd reads a duration as a count of nanoseconds. Here that is an error.
         """
         text, counts = self.retention, self.compaction_mode == REVISION
         if text.isascii() and text.isdigit() and len(text) <= RETENTION_MOST_DIGITS:
@@ -473,15 +473,15 @@ class UpkeepConfig:
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """What the settings of TLS are called for one of the two ports that speak it."""
+    """The words that fill the flag names and help texts of ``TlsConfig`` for one port."""
 
     name: str
-    prefix: str  # etcd's
+    prefix: str  # as in etcd
     others: str
     dialled: str
 
     def named(self, one: Setting) -> Setting:
-        """Return a setting of ``TlsConfig`` as it is called for this port."""
+        """Return a setting of ``TlsConfig`` with its flag name and help text for this port."""
         words = {"port": self.name, "prefix": self.prefix, "others": self.others}
         words |= {"other": self.others.removesuffix("s"), "dialled": self.dialled}
         name, summary = one.name.format(**words), one.summary.format(**words)
@@ -494,7 +494,7 @@ PEERS = Port("peer", "peer-", "members", "members that are dialled")
 
 @dataclass(frozen=True, slots=True)
 class TlsConfig:
-    """TLS of one port; paths of PEM files, empty when not given."""
+    """The TLS settings of one port. Files are paths of PEM files, empty if not given."""
 
     cert_file: str = setting(
         "{prefix}cert-file", parsing.text, "", "PEM certificate to serve {others} with."
@@ -546,23 +546,23 @@ class TlsConfig:
 
     @property
     def has_pair(self) -> bool:
-        """Tell whether a certificate was given."""
+        """Whether a certificate and its key were configured."""
         return bool(self.cert_file)
 
     @property
     def enabled(self) -> bool:
-        """Tell whether this port can speak TLS."""
+        """Whether this port can serve TLS."""
         return self.has_pair or self.auto
 
     @property
     def verifies_clients(self) -> bool:
-        """Tell whether clients must show a certificate; a CA file alone asks for it (etcd)."""
+        """Whether clients must present a certificate. As in etcd, a CA file implies this."""
         return self.client_cert_auth or bool(self.trusted_ca_file)
 
 
 @dataclass(frozen=True, slots=True)
 class SecurityConfig:
-    """TLS of both ports and what is common to them."""
+    """The TLS settings of the client and peer ports, and those that both share."""
 
     client: TlsConfig = field(default=TlsConfig(), metadata={"port": CLIENTS})
     peer: TlsConfig = field(default=TlsConfig(), metadata={"port": PEERS})
@@ -607,7 +607,7 @@ class SecurityConfig:
 
 @dataclass(frozen=True, slots=True)
 class AuthConfig:
-    """How clients log in."""
+    """Settings for login tokens and password hashing."""
 
     jwt: JwtConfig | None = setting(  # None: simple tokens
         "auth-token",
@@ -631,7 +631,7 @@ class AuthConfig:
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """One line for the operator: something was given that has no effect."""
+    """A warning for the operator that a given setting has no effect."""
 
     setting: str  # as it was given: a flag with its dashes, or a variable
     reason: str
@@ -639,7 +639,7 @@ class Notice:
 
 @dataclass(frozen=True, slots=True)
 class ServerConfig:
-    """Everything a server needs to know before it starts."""
+    """The complete, validated configuration of a server."""
 
     member: MemberConfig = MemberConfig()
     raft: RaftConfig = RaftConfig()
@@ -671,21 +671,21 @@ class ServerConfig:
 
 
 def filled(config: Any, values: Mapping[str, Any], port: Port | None = None) -> Any:
-    """Return ``config`` with ``values``, which has all settings by their names."""
+    """Return a copy of ``config`` filled from ``values``, which maps every flag name to a value."""
     changes = {name: values[one.name] for name, one in _declared(config, port).items()}
     parts = {name: filled(part, values, of) for name, (part, of) in _parts(config).items()}
     return replace(config, **changes, **parts)
 
 
 def _every(config: Any, port: Port | None = None) -> Iterator[Setting]:
-    """Yield the settings in ``config``, those of its parts first."""
+    """Yield the settings in ``config``, those of nested configs first."""
     for part, of in _parts(config).values():
         yield from _every(part, of)
     yield from _declared(config, port).values()
 
 
 def _declared(config: Any, port: Port | None) -> dict[str, Setting]:
-    """Return the settings of ``config`` itself by their fields."""
+    """Return the settings that ``config`` declares directly, by field name."""
     found = {one.name: one.metadata.get("setting") for one in fields(config)}
     return {
         name: one if port is None else port.named(one)
@@ -695,7 +695,7 @@ def _declared(config: Any, port: Port | None) -> dict[str, Setting]:
 
 
 def _parts(config: Any) -> dict[str, tuple[Any, Port | None]]:
-    """Return the fields that have settings of their own, and the port that these are for."""
+    """Return the nested configs by field name, each with its TLS port if it has one."""
     return {
         one.name: (one.default, one.metadata.get("port"))
         for one in fields(config)

@@ -1,6 +1,6 @@
-"""The file of --config-file: etcd's YAML, which JSON is a part of, or TOML.
+"""Parsing of ``--config-file``: YAML or JSON as for etcd, or TOML.
 
-It is read as people save it, and each key is known by its line.
+The parser tolerates what editors commonly produce, and records each key's line for error messages.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ _CRITICAL = frozenset(
 
 
 def read_config_file(path: str) -> dict[str, Any]:
-    """Return the settings of a file by the names of their flags; sections are laid flat.
+    """Return the settings of a file by flag name, with sections flattened.
 
     A file named ``*.toml`` is TOML, any other YAML or JSON. A key that is not a setting is ignored,
     as in etcd, and reported in the result's ``notices``. Raises InvalidSetting if the file cannot
@@ -147,7 +147,7 @@ def _ignored(
     return Notice(place, f"there is no such setting{hint}")
 
 
-# --- the text of a file ------------------------------------------------------------------------
+# --- decoding and parsing -------------------------------------------------------------------------
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -159,7 +159,7 @@ MERGE = "tag:yaml.org,2002:merge"
 
 
 class Malformed(ValueError):
-    """The text is none; ``str()`` says why in one line, ``line`` where, 0 if nobody knows."""
+    """The file has invalid syntax or encoding. ``line`` is the location, or 0 if unknown."""
 
     def __init__(self, reason: str, line: int = 0) -> None:
         super().__init__(" ".join(reason.split()))
@@ -167,7 +167,7 @@ class Malformed(ValueError):
 
 
 class Entry(NamedTuple):
-    """One key with its value and its line; a table's value is a list of entries."""
+    """A key of the settings file, with its value and line. A table's value is a list of entries."""
 
     key: str
     value: Any
@@ -175,23 +175,23 @@ class Entry(NamedTuple):
 
 
 def decoded(data: bytes) -> str:
-    """Return the text of a file in UTF-8, or in UTF-16 as Windows saves it. Raises Malformed."""
+    """Decode a settings file in UTF-8 or UTF-16. Raises MalformedSettingsFile."""
     encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "utf-8")
     if encoding == "utf-8" and data[1:2] == b"\0" != data[:1]:
-        encoding = "utf-16-le"  # its mark was lost
+        encoding = "utf-16-le"  # without a byte order mark
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise Malformed("is not UTF-8; save the file as UTF-8", line) from None
-    if "\0" in text:  # as of a file whose data was lost with the power
+    if "\0" in text:  # typical of a file that was damaged by a power loss
         raise Malformed("holds zeros and no text", text.count("\n", 0, text.index("\0")) + 1)
-    # Copied from a web page, hard blanks look like any other; old editors end lines with CR.
+    # Text from web pages has non-breaking spaces, and old editors end lines with CR.
     return text.replace("\u00a0", " ").replace("\r\n", "\n").replace("\r", "\n")
 
 
 def toml_entries(text: str) -> list[Entry] | None:
-    """Return the entries of TOML; None if there are none. Raises Malformed."""
+    """Parse TOML into entries; None if there are none. Raises MalformedSettingsFile."""
     try:
         return list(_of_toml(tomllib.loads(text), text, "")) or None
     except tomllib.TOMLDecodeError as error:
@@ -211,12 +211,12 @@ def _of_toml(table: dict[str, Any], text: str, section: str) -> Iterator[Entry]:
 
 
 class _Loader(yaml.SafeLoader):
-    """YAML that takes tabs between words, and leaves as text what is no plain number or truth."""
+    """A YAML loader that allows tabs between tokens, and resolves only null, bool and int."""
 
     yaml_implicit_resolvers: dict[str, Any] = {}  # noqa: RUF012 - as the class above has it
 
     def scan_to_next_token(self) -> None:
-        """Skip what separates tokens: tabs as well, but where they would be indentation."""
+        """Skip whitespace between tokens, including tabs unless they would be indentation."""
         super().scan_to_next_token()
         while self.peek() == "\t" and (self.flow_level or self._line_has_begun()):
             self.forward()
@@ -238,11 +238,8 @@ for _tag, _form, _first in (
 
 
 def yaml_entries(text: str) -> list[Entry] | None:
-    """Return the entries of YAML, which JSON is a part of; None if there is nothing in it.
-
-    Raises Malformed.
-    """
-    # Nobody sees tabs behind the last word.
+    """Parse YAML or JSON into entries; None if it is empty. Raises MalformedSettingsFile."""
+    # Trailing tabs are invisible, so they must not cause an error.
     loader = _Loader(re.sub(r"[ \t]+$", "", text, flags=re.MULTILINE))
     try:
         node = loader.get_single_node()
@@ -269,10 +266,10 @@ def _plainly(problem: str) -> str:
 
 
 def _pairs(loader: _Loader, node: yaml.MappingNode) -> list[tuple[yaml.Node, yaml.Node]]:
-    """Return the keys and values of a table, and those merged in by ``<<`` that it has not."""
+    """Return a mapping's pairs, including those merged by ``<<`` that it does not override."""
     own = [pair for pair in node.value if pair[0].tag != MERGE]
     names = {str(key.value) for key, _ in own}
-    loader.flatten_mapping(node)  # puts in front what it merges in
+    loader.flatten_mapping(node)  # prepends the merged pairs
     merged = node.value[: len(node.value) - len(own)]
     return [pair for pair in merged if str(pair[0].value) not in names] + own
 

@@ -1,4 +1,4 @@
-"""Where the value of a setting comes from: the command line, the environment, or one file."""
+"""The sources of settings and their precedence: command line, environment and settings file."""
 
 from __future__ import annotations
 
@@ -12,38 +12,38 @@ from dqlite_py.config.settings import SETTINGS, Notice
 from dqlite_py.errors import InvalidSetting
 from dqlite_py.records import dataclass
 
-# No settings of etcd's server: asked of other programs, or set by Kubernetes for a service "etcd".
+# Variables that are not settings. Kubernetes, for example, sets some for a service named "etcd".
 _NOT_OURS = ("ETCD_VERSION", "ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH", "DQLITE_PY_CONFIG_FILE")
-ALIKE = 0.75  # of 1; names as short as "name" differ by one letter
+ALIKE = 0.75  # difflib's ratio; allows one wrong letter in a name of four
 _MAY_BE_EMPTY = frozenset(setting.name for setting in SETTINGS if setting.may_be_empty)
 
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """What was given for one setting, and by what name."""
+    """The unparsed value of a setting, and the flag or variable that supplied it."""
 
     source: str  # "--name", or the name of a variable
     value: Any
 
 
 def flag_names() -> list[str]:
-    """Return the name of every flag, older names left out."""
+    """Return the name of every flag, without the ``experimental-`` aliases."""
     served = [setting.name for setting in SETTINGS]
     return [*served, *(flag.name for flag in UNSERVED if flag.name not in served)]
 
 
 class SettingsFile(dict[str, Any]):
-    """The settings of a file by the names of their flags, and where in it they stand."""
+    """The settings of a file by flag name, with the line of each."""
 
     def __init__(self, path: str) -> None:
         super().__init__()
         self.path = path
-        self.is_blank = False  # not even a key without a value
+        self.is_blank = False  # the file has no key, not even one without a value
         self.notices: list[Notice] = []  # about keys that are not settings
         self._places: dict[str, tuple[int, str]] = {}
 
     def take(self, flag: str, value: Any, key: str, line: int) -> None:
-        """Add a setting that stands in ``line``; raise InvalidSetting if it is there already."""
+        """Add the setting found at ``line``. Raises InvalidSetting if it is a duplicate."""
         if flag in self:
             earlier, _ = self._places[flag]
             raise self.refused(f"{key!r} is given in line {earlier} already", line)
@@ -51,12 +51,12 @@ class SettingsFile(dict[str, Any]):
         self._places[flag] = (line, key)
 
     def refused(self, reason: str, line: int = 0) -> InvalidSetting:
-        """Return the error that names the file and the line."""
+        """Return an InvalidSetting error that names the file and the line."""
         place = f"{self.path}, line {line}" if line else self.path
         return InvalidSetting(setting="config-file", reason=f"{place}: {reason}")
 
     def located(self, error: InvalidSetting) -> InvalidSetting:
-        """Return ``error`` with the line and the key that it is about, if it is about one here."""
+        """Return ``error`` with the file's line and key, if its setting is in this file."""
         for name in names_of(error.setting):
             if name in self._places:
                 line, key = self._places[name]
@@ -65,11 +65,11 @@ class SettingsFile(dict[str, Any]):
 
 
 class Sources:
-    """What the operator gave, by etcd's precedence.
+    """Looks up settings in flags, environment variables and a file, with etcd's precedence.
 
-    A file, unless it is empty, stands alone, except for ``ONE_TIME_FLAGS`` on the command line.
-    Otherwise a flag beats a variable, and among variables DQLITE_PY_NAME beats ETCD_NAME. ``flags``
-    and ``file`` have the names of flags as keys; a flag whose value is None was not given.
+    A file that is not empty replaces the other sources, except for ``ONE_TIME_FLAGS`` on the
+    command line. Otherwise a flag overrides a variable, and DQLITE_PY_NAME overrides ETCD_NAME. The
+    keys of ``flags`` and ``file`` are flag names; a flag whose value is None was not given.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class Sources:
             self._note_unknown()
 
     def find(self, name: str) -> Given | None:
-        """Return what was given for the flag ``name``; None if nothing was."""
+        """Return the value that was given for the flag ``name``, or None."""
         if self._file and not (name in ONE_TIME_FLAGS and name in self._flags):
             return next(
                 (Given(f"--{one}", self._file[one]) for one in names_of(name) if one in self._file),
@@ -104,15 +104,15 @@ class Sources:
         return found[0] if found else None
 
     def value(self, setting: Setting) -> Any:
-        """Return the value of ``setting``, or its default; raise InvalidSetting if it is wrong."""
+        """Return the parsed value of ``setting``, or its default. Raises InvalidSetting."""
         given = self.find(setting.name)
         value = setting.default if given is None or given.value is None else given.value
         return setting.parse(setting.name, value)
 
     def check(self, flag: Unserved) -> None:
-        """Note that ``flag`` has no effect, if it was given; raise InvalidSetting if it is refused.
+        """Add a notice if an unsupported flag has a non-default value, or raise InvalidSetting.
 
-        The value is read in any case, so that a wrong one is refused as etcd does.
+        The value is always parsed, so that an invalid one is rejected as in etcd.
         """
         given = self.find(flag.name)
         if given is None or given.value is None:
@@ -151,18 +151,18 @@ class Sources:
                 hint = f"; did you mean {variable(meant, prefix)}?" if meant else ""
                 if (
                     hint or prefix == ETCD_ENV_PREFIX
-                ):  # the others may be of this project's commands
+                ):  # other DQLITE_PY_ variables may be for the client commands
                     self.notices.append(Notice(one, f"there is no such setting{hint}"))
 
 
 def squeezed(name: str) -> str:
-    """Return what is left of a name when case, dashes and underscores do not count."""
+    """Return a name in lower case, without dashes and underscores."""
     return name.lower().replace("-", "").replace("_", "")
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
-    """Return the one of ``known`` that ``name`` comes closest to, None if none is close."""
-    from difflib import get_close_matches  # only here: few settings are misspelt
+    """Return the item of ``known`` that is most similar to ``name``, or None if none is close."""
+    from difflib import get_close_matches  # imported lazily, because typos are rare
 
     by_squeezed = {squeezed(one): one for one in known}
     found = get_close_matches(squeezed(name), by_squeezed, n=1, cutoff=ALIKE)

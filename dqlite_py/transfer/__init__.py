@@ -1,1 +1,1 @@
-"""Data of kine and etcd, in and out, by way of a snapshot file."""
+"""Import and export of etcd, kine and MicroK8s data, through a snapshot file."""

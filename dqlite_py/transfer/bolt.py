@@ -1,9 +1,9 @@
-"""bbolt's files, which etcd keeps its data in: buckets of ordered keys, in trees of pages.
+"""A reader and a writer for bbolt files, etcd's storage format: buckets of sorted keys in B+trees.
 
-A page begins with its number, kind, count of elements, and count of further pages that it goes on
-in. Its elements follow, each with the distance to its key. A bucket is an element whose value names
-the first page of another tree, or holds a small tree itself. Two pages at the start name the newest
-tree of buckets; the one written last counts.
+A page begins with its number, its kind, its element count and its number of overflow pages. The
+elements follow, each with the offset of its key. A bucket is an element whose value holds the root
+page of another tree, or a small inline tree. The first two pages are meta pages that point to the
+tree of buckets; the one with the higher transaction id is current.
 
 Source: the format of go.etcd.io/bbolt, version 2. All numbers are little-endian.
 """
@@ -19,9 +19,9 @@ MAGIC: Final = 0xED0CDAED
 VERSION: Final = 2
 PAGE_BYTES: Final = 4096
 MAX_KEY_BYTES: Final = 32768
-_HEADER: Final = struct.Struct("<QHHI")  # number, kind, elements, further pages
-_LEAF: Final = struct.Struct("<IIII")  # kind, distance to the key, sizes of key and value
-_BRANCH: Final = struct.Struct("<IIQ")  # distance to the key, its size, page
+_HEADER: Final = struct.Struct("<QHHI")  # number, kind, elements, overflow pages
+_LEAF: Final = struct.Struct("<IIII")  # kind, key offset, key size, value size
+_BRANCH: Final = struct.Struct("<IIQ")  # key offset, key size, child page
 _BUCKET: Final = struct.Struct("<QQ")  # page, sequence
 # Magic, version, page size, flags, the tree of buckets, free list, pages, transaction.
 _META: Final = struct.Struct("<IIIIQQQQQ")
@@ -33,7 +33,7 @@ _ELEMENTS_MAX: Final = 0xFFFF - 1
 
 
 class DamagedBolt(Exception):
-    """The file is no bbolt file, or one with damage; the text says what was found."""
+    """The file is damaged or is not a bbolt file. The message has the details."""
 
 
 class _Meta(NamedTuple):
@@ -49,7 +49,7 @@ class _Meta(NamedTuple):
 
 
 def _fnv(data: bytes) -> int:
-    """Return the 64-bit FNV-1a digest, by which a page of the start is known to be whole."""
+    """Return the 64-bit FNV-1a hash, which is the checksum of a meta page."""
     digest = 0xCBF29CE484222325
     for byte in data:
         digest = (digest ^ byte) * 0x100000001B3 & 0xFFFFFFFFFFFFFFFF
@@ -63,12 +63,12 @@ def is_bolt(file: IO[bytes]) -> bool:
 
 
 class Bolt:
-    """A file that nobody writes."""
+    """Reads the buckets of a bbolt file, which must not be modified meanwhile."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        """``file`` stays open as long as this is used. Raises DamagedBolt."""
+        """Read the meta pages. ``file`` must stay open while in use. Raises DamagedBolt."""
         self._descriptor = file.fileno()
-        # The second page lies where the first says, or at any size that pages have.
+        # The first meta page may be damaged, so try every possible page size for the second.
         starts = (0, *(1 << power for power in range(9, 17)))
         metas = [meta for start in starts if (meta := self._meta(start)) is not None]
         if not metas:
@@ -77,9 +77,9 @@ class Bolt:
         self._buckets = dict(self._elements(self._newest.root, _BUCKET_ELEMENT))
 
     def bucket(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys of a bucket with their values, in order; none if there is no such bucket.
+        """Yield a bucket's keys and values in order, or nothing if the bucket does not exist.
 
-        Raises DamagedBolt, maybe after some.
+        May raise DamagedBolt during the iteration.
         """
         header = self._buckets.get(name)
         if header is None:
@@ -104,9 +104,9 @@ class Bolt:
         return meta if is_whole and start in (0, meta.page_bytes) else None
 
     def _elements(self, root: int, kind: int = 0) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the elements of a tree, having seen that they are in order."""
+        """Yield the elements of a tree, and check that they are sorted."""
         last: bytes | None = None
-        left = self._newest.pages  # no page is met twice
+        left = self._newest.pages  # bounds the walk if the tree has a cycle
         waiting = [iter((root,))]
         while waiting:
             number = next(waiting[-1], None)
@@ -153,7 +153,7 @@ def _children(page: bytes) -> Iterator[int]:
 
 
 def _leaf_elements(page: bytes, kind: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the elements of one page that are of a kind: values, or buckets."""
+    """Yield the elements of a leaf page that are of one kind: values or buckets."""
     count = _HEADER.unpack_from(page)[2] if len(page) >= _HEADER.size else 0
     end = _HEADER.size + count * _LEAF.size
     if end > len(page):
@@ -171,21 +171,21 @@ def _leaf_elements(page: bytes, kind: int) -> Iterator[tuple[bytes, bytes]]:
 
 # --- writing --------------------------------------------------------------------------------------
 class BoltWriter:
-    """Writes a new file, bucket by bucket; ``finish`` makes it whole."""
+    """Writes a new bbolt file, one bucket at a time. The file is valid only after ``finish``."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        """``file`` is empty; it is written from its start to its end."""
+        """Start writing to ``file``, which must be empty."""
         self._file = file
         self._buckets: dict[bytes, bytes] = {}
-        self._pages = 3  # two that tell where all begins, and the list of free ones
+        self._pages = 3  # two meta pages and the free list
         file.write(bytes(self._pages * PAGE_BYTES))
 
     def add(self, name: bytes, elements: Iterable[tuple[bytes, bytes]]) -> None:
-        """Add a bucket; its elements come in the order of their keys."""
+        """Write a bucket. Its elements must be sorted by key."""
         self._buckets[name] = _BUCKET.pack(self._tree(elements, 0), 0)
 
     def finish(self) -> None:
-        """Write what names the buckets."""
+        """Write the tree of buckets, the meta pages and the free list."""
         root = self._tree(sorted(self._buckets.items()), _BUCKET_ELEMENT)
         self._file.seek(0)
         for number in range(2):
@@ -196,7 +196,7 @@ class BoltWriter:
         self._file.seek(0, 2)
 
     def _tree(self, elements: Iterable[tuple[bytes, bytes]], kind: int) -> int:
-        """Write elements and the pages above them; return the number of the topmost."""
+        """Write the leaf and branch pages of a tree, and return the number of its root page."""
         level: list[tuple[bytes, int]] = []
         leaf = _Page(_LEAF.size)
         for key, value in elements:
@@ -229,12 +229,12 @@ class BoltWriter:
 
 
 class _Page:
-    """A page that is being filled; one element alone may make it longer."""
+    """A page that is being filled. A single large element extends it by overflow pages."""
 
     def __init__(self, element_bytes: int) -> None:
         self._element_bytes = element_bytes
         self._content = bytearray()
-        self.elements: list[tuple[int, tuple[int, ...]]] = []  # where the key is, other fields
+        self.elements: list[tuple[int, tuple[int, ...]]] = []  # key offset, other fields
         self.first_key = b""
 
     def has_room(self, size_bytes: int) -> bool:

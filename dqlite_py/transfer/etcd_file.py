@@ -1,8 +1,8 @@
-"""etcd's own snapshot files: ``etcdctl snapshot save`` makes them, ``etcdutl snapshot restore``
-takes them.
+"""etcd's snapshot files, from ``etcdctl snapshot save`` and for ``etcdutl snapshot restore``.
 
-Such a file is etcd's database as bbolt keeps it, and the SHA-256 of it behind. Revisions are keys:
-eight bytes of the main one, ``_``, eight bytes of the one within it, and ``t`` for a deletion.
+Such a file is etcd's bbolt database followed by its SHA-256. Each change is stored under a key of
+eight bytes for the main revision, ``_``, eight bytes for the sub-revision, and ``t`` if it is a
+deletion.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _NUMBER: Final = struct.Struct(">Q")
 _LEASE_ID: Final = struct.Struct(">q")  # clients may choose negative ids
 ETCD_3_5_LEASE_IDS: Final = range(2**63 - 1)
 _DIGEST_BYTES: Final = 32
-_BLOCK_BYTES: Final = 512  # pages are multiples of it, so what is over tells that a digest follows
+_BLOCK_BYTES: Final = 512  # divides every page size, so a remainder indicates a digest
 _CHUNK_BYTES: Final = 1 << 20
 _SQLITE: Final = b"SQLite format 3\0"
 _ZIP: Final = b"PK\3\4"
@@ -43,7 +43,7 @@ _ZIP_ERRORS: Final = (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, Va
 _EMPTY_BUCKETS: Final = (b"alarm", b"cluster", b"members", b"members_removed")
 
 
-# --- in -------------------------------------------------------------------------------------------
+# --- import ---------------------------------------------------------------------------------------
 def is_snapshot(path: str) -> bool:
     """Return whether ``path`` is a readable etcd snapshot, plain or in a ZIP file."""
     try:
@@ -57,7 +57,7 @@ def is_snapshot(path: str) -> bool:
 
 
 def unzipped(path: str, folder: str) -> str:
-    """Return ``path``, or, if it is a ZIP file, the etcd snapshot extracted into ``folder``.
+    """Return ``path`` or, if it is a ZIP file, the etcd snapshot extracted into ``directory``.
 
     k3s and RKE2 write such files with ``--etcd-snapshot-compress``. Raises TransferRefused, and
     OSError if the copy cannot be written.
@@ -116,10 +116,10 @@ def _open(path: str, name: str) -> IO[bytes]:
 
 @contextmanager
 def opened(path: str, name: str = "", *, skip_hash_check: bool = False) -> Iterator[Bolt]:
-    """Yield the database in a snapshot file, having seen that it is what was saved.
+    """Verify the digest of an etcd snapshot file, and yield a reader for its database.
 
-    ``name`` is what a refusal calls it, in place of its path.
-    Raises TransferRefused, also for damage that is met while it is read.
+    Error messages use ``name`` instead of the path. Raises TransferRefused, also for damage that is
+    found while the caller reads.
     """
     name = name or path
     with _open(path, name) as file:
@@ -144,7 +144,7 @@ def opened(path: str, name: str = "", *, skip_hash_check: bool = False) -> Itera
 
 
 def _verify(name: str, file: IO[bytes]) -> None:
-    """Raise TransferRefused unless the file ends in the digest of what is before it."""
+    """Raise TransferRefused unless the file ends with the SHA-256 of the preceding bytes."""
     size_bytes = os.fstat(file.fileno()).st_size
     if size_bytes % _BLOCK_BYTES != _DIGEST_BYTES:
         raise TransferRefused(
@@ -162,14 +162,15 @@ def _verify(name: str, file: IO[bytes]) -> None:
 
 
 def count(bolt: Bolt) -> int:
-    """Return how many changes there are."""
+    """Return the number of key changes in an etcd snapshot."""
     return sum(1 for _ in bolt.bucket(b"key"))
 
 
 def take(bolt: Bolt, session: apsw.Connection, told: Told, warn: Warn) -> int:
-    """Fill an empty keyspace from etcd's, and compare both. ``told`` hears of each change twice.
+    """Fill an empty keyspace from an etcd snapshot, and verify it against the snapshot.
 
-    Returns the compact revision, for ``keyspace.finish``; 0 if there is none.
+    ``on_progress`` counts each change twice. Returns the compact revision for
+    ``keyspace.finish_import``, or 0 if there is none.
     """
     if b"key" not in bolt:
         raise DamagedBolt("it has no keys")
@@ -201,9 +202,9 @@ def _changes(bolt: Bolt) -> Iterator[Change]:
             yield Change(store.row_id(main, sub, 0), change.key, *numbers, change.value)
 
 
-# --- out ------------------------------------------------------------------------------------------
+# --- export ---------------------------------------------------------------------------------------
 def write(session: apsw.Connection, folder: str, path: str, told: Told, warn: Warn) -> None:
-    """Write a keyspace to a new snapshot file, and read it back."""
+    """Write a keyspace to a new etcd snapshot file, and verify the file by reading it back."""
     _preserve_revision(session, warn)
     unfinished = os.path.join(folder, "snapshot.db")
     with open(unfinished, "w+b") as file:

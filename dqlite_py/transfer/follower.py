@@ -1,4 +1,4 @@
-"""Changes that an etcd makes after its snapshot was taken, added to the keyspace made of that."""
+"""Live import: adds the changes that an etcd makes after its snapshot was imported."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from dqlite_py.transfer.keyspace import Change
 
 
 class Follower:
-    """Adds what a watcher of all keys is told, so that revisions stay those of the source."""
+    """Applies the events of a watch on all keys to a keyspace, preserving their revisions."""
 
     def __init__(self, session: apsw.Connection, compact_revision: int) -> None:
-        """``session`` has the keyspace, before ``keyspace.finish``."""
+        """``session`` is the imported keyspace, before ``keyspace.finish_import`` has run."""
         self._session = session
-        self._first = compact_revision  # compaction may have taken the newest change away
+        self._first = compact_revision  # compaction may have removed the newest change
 
     @property
     def revision(self) -> int:
-        """Everything up to it is there, wherever an interruption came."""
+        """The revision up to which the keyspace is complete, even after an interruption."""
         return max(self._first, store.current_revision(self._session))
 
     def new_leases(self, events: Iterable[kv_pb2.Event]) -> set[int]:
-        """Return the leases that keys hang on and that are not known: ``grant`` them."""
+        """Return the leases that the events use but the keyspace lacks; see ``add_lease``."""
         named = {event.kv.lease for event in events if event.kv.lease}
         return {lease for lease in named if not leases.exists(self._session, lease)}
 
     def grant(self, lease: int, ttl_s: int) -> None:
-        """Add a lease."""
+        """Add a lease to the keyspace."""
         leases.grant(self._session, lease, ttl_s)
 
     def take(self, events: Iterable[kv_pb2.Event]) -> None:
-        """Add the changes of one or more whole revisions, in order; all or none."""
+        """Atomically store the events of one or more complete revisions, which must be in order."""
         changes: list[Change] = []
         sub, main = 0, self.revision
         for event in events:

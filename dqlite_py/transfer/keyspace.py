@@ -1,6 +1,6 @@
-"""etcd's keyspace in a file that no server has open: filled with what others have kept, and read.
+"""etcd's keyspace in a file that no server has open, as the intermediate form of a transfer.
 
-The tables are those of ``kv.store``; what a server does to them, its own code does here too.
+The tables are those of ``kv.store``, and the server's own code maintains them.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from dqlite_py.replica.catalog import PRIMARY
 from dqlite_py.version import PRODUCT_VERSION
 
 REVISION_LIMIT: Final = store.EVERYTHING >> store.MAIN_SHIFT  # queries see no row beyond it
-_ROWS: Final = 1000  # of a transaction, and made durable together: some megabytes
+_ROWS: Final = 1000  # per transaction and per fsync: a few megabytes
 _INSERT: Final = "INSERT INTO revisions VALUES(?, ?, ?, ?, ?, ?)"
 # SQLite takes the other columns from the row that has the greatest id.
 _ATTACH: Final = """INSERT INTO lease_keys SELECT lease, key FROM
     (SELECT key, lease, MAX(id) AS id FROM revisions GROUP BY key)
     WHERE id&1=0 AND lease IN (SELECT id FROM leases)"""
 
-Told = Callable[[int], Any]  # is given how many rows were dealt with since it was last called
-Warn = Callable[[str], None]  # receives one line about data that could not be transferred as it is
+Told = Callable[[int], Any]  # receives the number of rows processed since the last call
+Warn = Callable[[str], None]  # receives one line about data that could not be transferred exactly
 
 
 class TransferRefused(StartRefused):
-    """Data can not come in or go out. ``reason`` is one line that names the file."""
+    """An import or export failed. ``reason`` is one line that names the file."""
 
 
 class Change(NamedTuple):
@@ -50,7 +50,7 @@ class Change(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """What a keyspace holds."""
+    """The key count, lease count and revisions of a keyspace."""
 
     keys: int
     leases: int
@@ -60,10 +60,10 @@ class Summary(NamedTuple):
 
 @contextmanager
 def scratch(path: str) -> Iterator[str]:
-    """Yield a folder for files on the way to ``path``, on the same disk; it is removed at the end.
+    """Yield a temporary directory on the same disk as the output file ``path``.
 
-    Raises TransferRefused if there is something at ``path``, because what is there is never
-    replaced, and for what goes wrong with the files meanwhile, as on a full disk.
+    Raises TransferRefused if ``path`` exists, because a transfer never overwrites a file. Also
+    converts file errors in the block, such as a full disk, to TransferRefused.
     """
     if "://" in path:
         raise TransferRefused(reason="the output must be a local file, not a URL")
@@ -77,22 +77,22 @@ def scratch(path: str) -> Iterator[str]:
         found: BaseException = error
         while isinstance(
             found.__context__, apsw.Error
-        ):  # a failed rollback hides what failed first
+        ):  # a failed rollback hides the original error
             found = found.__context__
         said = found.strerror if isinstance(found, OSError) else found
         raise TransferRefused(reason=f"{path} can not be written: {said}") from error
 
 
-# --- in -------------------------------------------------------------------------------------------
+# --- import ---------------------------------------------------------------------------------------
 @contextmanager
 def created(folder: str) -> Iterator[apsw.Connection]:
-    """Yield a new and empty keyspace in ``folder``, for ``save`` to take once this is left."""
+    """Yield a new, empty keyspace in a directory. Call ``save_snapshot`` after the block."""
     path = _path(folder)
     archive.create_database(path)
     session = apsw.Connection(path)
     try:
-        # Only the snapshot has to be durable. But on a disk with much that is not, whoever wants a
-        # little to be so waits for a second, as the log of a server does.
+        # Only the snapshot must be durable. But with much unsynced data on the disk, the fsync of a
+        # running server's log would take a second.
         session.execute("PRAGMA synchronous=NORMAL")
         store.create(session)
         tables.create(session)
@@ -102,7 +102,7 @@ def created(folder: str) -> Iterator[apsw.Connection]:
 
 
 def fill(session: apsw.Connection, changes: Iterable[Change], told: Told) -> None:
-    """Store changes, which come in the order of their ids; later ones may look at earlier ones."""
+    """Store changes, which must be sorted by id. The iterator may query the earlier ones."""
     changes = iter(changes)
     while True:
         before = session.total_changes()
@@ -115,13 +115,13 @@ def fill(session: apsw.Connection, changes: Iterable[Change], told: Told) -> Non
 
 
 def add(session: apsw.Connection, changes: Iterable[Change]) -> None:
-    """Store some more changes, all or none."""
+    """Store further changes in one transaction."""
     with session:
         session.executemany(_INSERT, changes)
 
 
 def compare(session: apsw.Connection, expected: Iterable[Change], told: Told) -> None:
-    """Read back what ``fill`` stored, and raise TransferRefused unless it is what is expected."""
+    """Read back all stored changes, and raise TransferRefused unless they equal ``expected``."""
     stored = session.execute("SELECT * FROM revisions ORDER BY id")
     count = 0
     for change in expected:
@@ -137,9 +137,9 @@ def compare(session: apsw.Connection, expected: Iterable[Change], told: Told) ->
 
 
 def finish(session: apsw.Connection, revision: int, compact_revision: int) -> Summary:
-    """Make a keyspace of the changes stored: attach keys to leases, forget what is compacted.
+    """Complete an import: attach keys to their leases, and delete the compacted history.
 
-    ``revision`` is the current one, if that is later than the last change.
+    ``revision`` becomes the current revision if it is later than the last change.
     """
     revision = max(revision, store.current_revision(session))
     with session:
@@ -152,7 +152,7 @@ def finish(session: apsw.Connection, revision: int, compact_revision: int) -> Su
 
 
 def compact(session: apsw.Connection, revision: int) -> None:
-    """Forget what nobody needs who reads at ``revision`` or later, as a server does."""
+    """Delete the history that reads at ``revision`` or later do not need, as a server does."""
     done, pace = revision <= 0, compaction.Pace()
     while not done:
         with session:
@@ -165,7 +165,7 @@ def newest_change(session: apsw.Connection) -> int:
 
 
 def summary(session: apsw.Connection) -> Summary:
-    """Return what a keyspace holds."""
+    """Return the key count, lease count and revisions of a keyspace."""
     return Summary(
         store.count(session, b"\0", store.FROM_KEY, store.EVERYTHING),
         len(leases.load(session)),
@@ -175,17 +175,17 @@ def summary(session: apsw.Connection) -> Summary:
 
 
 def save(folder: str, path: str) -> None:
-    """Write the keyspace made in ``folder`` to ``path``, as the snapshot of a cluster."""
+    """Write the keyspace that ``create_keyspace`` built to ``path``, as a cluster snapshot."""
     origin = archive.Origin(PRODUCT_VERSION, 0, 0, 0, time.time())
     archive.write(path, origin, [archive.Source(PRIMARY, _path(folder))])
 
 
-# --- out ------------------------------------------------------------------------------------------
+# --- export ---------------------------------------------------------------------------------------
 @contextmanager
 def unpacked(
     snapshot: str, folder: str, identity_files: Sequence[str] = ()
 ) -> Iterator[apsw.Connection]:
-    """Yield a copy, in ``folder``, of the keyspace in a snapshot; what was compacted is gone.
+    """Extract the keyspace of a snapshot into a directory, finish its compaction, and yield it.
 
     ``identity_files`` hold the private keys for an encrypted snapshot.
     """
@@ -204,26 +204,26 @@ def unpacked(
 
 
 def changes(session: apsw.Connection) -> Iterator[Change]:
-    """Yield all changes in order."""
+    """Yield all key changes in revision order."""
     return map(Change._make, session.execute("SELECT * FROM revisions ORDER BY id"))
 
 
 def granted(session: apsw.Connection) -> list[tuple[int, int]]:
-    """Return all leases as (id, seconds). One that is being ended is told by a second, not none."""
+    """Return all leases as (id, TTL in seconds). A lease that is being revoked gets a TTL of 1."""
     return [(lease, max(1, ttl_s)) for lease, ttl_s in leases.load(session)]
 
 
 def count(session: apsw.Connection) -> int:
-    """Return how many changes there are."""
+    """Return the number of key changes in a keyspace."""
     found = store.first(session, "SELECT COUNT(*) FROM revisions")
     assert found is not None
     return int(found[0])
 
 
 def keeping_up(path: str, told: Told) -> Told:
-    """Return ``told``, which also makes durable what is in a file so far, every now and then.
+    """Wrap a progress callback so that it also syncs the file at ``path`` periodically.
 
-    Otherwise the log of a server on this disk would wait for all of it at once.
+    Otherwise one large sync at the end would stall the log of a server on the same disk.
     """
     rows = 0
 
@@ -239,7 +239,7 @@ def keeping_up(path: str, told: Told) -> Told:
 
 
 def publish(unfinished: str, path: str) -> None:
-    """Give a whole file its name, durably; only its owner reads it, as everything is in it."""
+    """Durably rename a finished file to ``path``. It holds secrets, so only its owner can read."""
     os.chmod(unfinished, 0o600)
     _sync(unfinished)
     os.rename(unfinished, path)

@@ -1,14 +1,16 @@
-"""kine's table, which k3s keeps Kubernetes in: what its rows mean, and how to write them.
+"""Conversion between kine's table, in which k3s stores Kubernetes' data, and etcd's keyspace.
 
-A row is one change of one key, and its id is the revision. The rest is etcd's as kine serves it:
+A row is one change of one key, and its id is the revision. The table differs from etcd's model in
+these ways:
 
-- ``lease`` is a time to live in seconds, of that key alone; here keys share leases.
-- Versions are not kept: they are counted, from 2 for a key whose creation is forgotten.
-- ``compact_rev_key`` holds the compact revision, as its previous revision, and is no key. What
-  kube-apiserver keeps by that name is in ``compact_rev_key_apiserver``, behind its version.
-- Rows named ``gap-N`` stand for ids that no change has.
+- ``lease`` is a TTL in seconds for that key alone. On import, keys with the same TTL share leases.
+- Versions are not stored. The import counts them, starting at 2 if a key's creation was compacted.
+- ``compact_rev_key`` is not a key: its ``prev_revision`` is the compact revision. The key that
+  kube-apiserver writes under that name is stored as ``compact_rev_key_apiserver``, with its version
+  before its value.
+- Rows named ``gap-N`` fill ids that no change has.
 
-Source: what k3s-io/kine 0.17 does with its table.
+Source: the behaviour of k3s-io/kine 0.17.
 """
 
 from __future__ import annotations
@@ -29,12 +31,12 @@ COLUMNS: Final = (
 MARKER: Final = b"compact_rev_key"
 APISERVER: Final = b"compact_rev_key_apiserver"
 _GAP: Final = b"gap-"
-_LEASE_KEYS: Final = 1000  # as many as kube-apiserver hangs on one
-_FIRST_LEASE: Final = int.from_bytes(b"kine") << 32  # so that an operator sees whence they came
+_LEASE_KEYS: Final = 1000  # as many as kube-apiserver attaches to one lease
+_FIRST_LEASE: Final = int.from_bytes(b"kine") << 32  # shows operators where the leases came from
 
 
 class Row(NamedTuple):
-    """A row of the table, without what can be looked up."""
+    """A row of kine's table, without the redundant column ``old_value``."""
 
     id: int
     name: bytes
@@ -47,13 +49,13 @@ class Row(NamedTuple):
 
     @property
     def is_key(self) -> bool:
-        """Tell a change of a key from what kine keeps for itself."""
+        """Whether the row is a change of a key, rather than kine's own bookkeeping."""
         is_gap = self.deleted and not self.prev_revision and self.name.startswith(_GAP)
         return not is_gap and self.name != MARKER
 
 
 class Table(Protocol):
-    """kine's table as it is at one moment, wherever it is kept."""
+    """A consistent read view of kine's table, in any of its backends."""
 
     name: str  # for messages
     rows: int
@@ -65,7 +67,7 @@ class Table(Protocol):
 
 
 def require_layout(name: str, columns: Collection[str]) -> None:
-    """Raise TransferRefused unless the table has the columns that are known."""
+    """Raise TransferRefused unless the table has exactly kine's known columns."""
     if strange := set(columns) ^ set(COLUMNS):
         raise TransferRefused(
             reason=f"{name}: the layout of its table kine is not known; what differs: "
@@ -73,9 +75,9 @@ def require_layout(name: str, columns: Collection[str]) -> None:
         )
 
 
-# --- in -------------------------------------------------------------------------------------------
+# --- import ---------------------------------------------------------------------------------------
 def take(table: Table, session: apsw.Connection, told: Told) -> Summary:
-    """Fill an empty keyspace from a table, and compare both. ``told`` hears of each row twice."""
+    """Fill an empty keyspace from kine's table and verify it. Progress counts each row twice."""
     if not 0 <= table.compact_revision <= table.revision < keyspace.REVISION_LIMIT:
         raise TransferRefused(
             reason=f"{table.name}: its revisions can not be: newest {table.revision}, "
@@ -87,17 +89,18 @@ def take(table: Table, session: apsw.Connection, told: Told) -> Summary:
 
 
 class _Changes:
-    """Makes changes of rows. The keyspace knows the earlier ones, so memory stays flat."""
+    """Converts kine rows to key changes. It looks up earlier ones on disk, to bound memory."""
 
     def __init__(self, table: Table, session: apsw.Connection) -> None:
         self._table = table
         self._session = session
         self._newest = store.NewestRows()
-        self._leases: dict[int, tuple[int, int]] = {}  # by TTL: the id, and keys it has had
+        # By TTL: the current lease, and its key count.
+        self._leases: dict[int, tuple[int, int]] = {}
         self._granted = 0
 
     def made(self) -> Iterator[Change]:
-        """Yield the changes in order, granting leases on the way."""
+        """Yield the changes in order, and create leases for them as needed."""
         for row in self._table.read():
             if row.is_key:
                 yield self._change(row)
@@ -138,12 +141,12 @@ def _key(name: bytes) -> bytes:
 
 
 def _with_version(stored: bytes) -> tuple[int, bytes]:
-    """Return version and value of kube-apiserver's key; earlier kines kept the version alone."""
+    """Return the version and value of kube-apiserver's key. Older kines stored only the version."""
     version, bar, value = stored.partition(b"|")
     return int(version) if version.isdigit() else 0, value if bar else b"0"
 
 
-# --- out ------------------------------------------------------------------------------------------
+# --- export ---------------------------------------------------------------------------------------
 _TOGETHER: Final = """SELECT id >> :shift AS main FROM revisions
     GROUP BY main HAVING COUNT(*) > 1 ORDER BY main DESC LIMIT 1"""
 _NOT_FIRST: Final = """SELECT id FROM revisions AS one WHERE EXISTS (SELECT 1 FROM revisions
@@ -157,24 +160,24 @@ _BEFORE: Final = """SELECT id, create_revision, version, value FROM revisions
 
 
 class Written(NamedTuple):
-    """A whole row of the table."""
+    """A complete row for kine's table, including ``old_value``."""
 
     row: Row
     old_value: bytes | None
 
 
 def settle(session: apsw.Connection) -> int:
-    """Make each revision of a keyspace one change, as kine's are, and return the compact revision.
+    """Rewrite a keyspace to one change per revision, as kine needs. Return the compact revision.
 
-    Of keys deleted together, as when a lease ends, nothing is left, and the history before that
-    goes. Of keys put together all but one get revisions of their own after all others, and all
-    history goes: Kubernetes puts no keys together.
+    If keys were deleted together, as when a lease expires, those deletions and the history before
+    them are compacted away. If keys were put together, all but one move to new revisions at the
+    end, and all history is compacted. Kubernetes never puts keys together.
     """
     if store.find(session, APISERVER, store.EVERYTHING, with_value=False) is not None:
         raise TransferRefused(reason=f"kine keeps {APISERVER.decode()} for itself: delete that key")
     compact_revision = max(0, store.get_meta(session, store.COMPACT_REVISION, 0))
     compact_revision = max(compact_revision, _first(session, _TOGETHER))
-    # The newest change may be one of those that go, and the revision must not go back.
+    # The newest change may be compacted away, and the revision must not decrease.
     store.set_meta(session, store.REVISION_FLOOR, store.current_revision(session))
     _forget(session, compact_revision)
     if _first(session, _TOGETHER):
@@ -203,7 +206,7 @@ def _forget(session: apsw.Connection, compact_revision: int) -> None:
 
 
 def rows(session: apsw.Connection, compact_revision: int) -> Iterator[Written]:
-    """Yield the rows that make up a settled keyspace: kine's marker, then the changes in order."""
+    """Yield kine's rows for a keyspace after ``split_revisions``: the marker, then the changes."""
     newest = _first(session, _FREE)
     yield Written(Row(newest, MARKER, 1, 0, 0, compact_revision, 0, b""), None)
     ttls = dict(keyspace.granted(session))

@@ -28,7 +28,7 @@ Range = Callable[[rpc.RangeRequest], rpc.RangeResponse]
 
 
 def download(name: str, call: Range, folder: str) -> str:
-    """Write the keys to a kine table in a new file in ``folder``, and return its path.
+    """Write the keys to a kine table in a new file in ``directory``, and return its path.
 
     The table is compacted at the revision of the listing. Raises TransferRefused.
     """

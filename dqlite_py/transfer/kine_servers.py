@@ -1,7 +1,7 @@
-"""kine's table on PostgreSQL and MySQL, by the endpoint that k3s was given.
+"""Reading of kine's table from PostgreSQL or MySQL, given k3s's datastore endpoint.
 
-It is read in one transaction, which sees the table as it was when that began and holds nobody up.
-The drivers are extras of this package, imported when one is needed.
+The table is read in one snapshot transaction, which blocks no writer. The drivers are optional
+extras of this package, and are imported on use.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SCHEMES: Final = (*kine_endpoints.POSTGRESQL_SCHEMES, kine_endpoints.MYSQL_SCHEM
 CONNECT_TIMEOUT_S: Final = 10
 _ROWS: Final = 1000  # fetched at a time
 
-# Who has mended a row by hand has left nothing where kine writes 0.
+# A row that was edited by hand may have NULL where kine writes 0.
 _READ: Final = """SELECT id, {name}, COALESCE(created, 0), COALESCE(deleted, 0),
     COALESCE(create_revision, 0), COALESCE(prev_revision, 0), COALESCE(lease, 0), value
     FROM kine ORDER BY id"""
@@ -34,10 +34,10 @@ _COLUMNS: Final = """SELECT column_name FROM information_schema.columns
 
 
 class _Server:
-    """What both have in common: a transaction is open as long as this is used."""
+    """kine's table on a database server, read within the connection's open transaction."""
 
     def __init__(self, name: str, connection: Any, row_name: str, schema: str) -> None:
-        """Raises TransferRefused if there is no such table."""
+        """Check the table and read its revisions. Raises TransferRefused if it is missing."""
         self.name = name
         self._connection = connection
         self._read = _READ.format(name=row_name)
@@ -60,7 +60,7 @@ class _Server:
             cursor.execute(self._read)
             while rows := cursor.fetchmany(_ROWS):
                 for row in rows:
-                    # MariaDB makes decimal numbers of an unsigned column and 0.
+                    # MariaDB returns a decimal for COALESCE of an unsigned column and 0.
                     yield Row._make((*row[:2], *map(int, row[2:-1]), row[-1]))
 
     def _unbuffered(self) -> Any:
@@ -74,7 +74,7 @@ class _PostgreSql(_Server):
         )
 
     def _unbuffered(self) -> Any:
-        return self._connection.cursor(name="rows")  # a named one stays on the server
+        return self._connection.cursor(name="rows")  # a named cursor is server-side
 
 
 class _MySql(_Server):

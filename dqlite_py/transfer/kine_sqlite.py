@@ -1,4 +1,4 @@
-"""kine's table in a SQLite file: k3s's ``state.db``, read while k3s uses it, and written anew."""
+"""kine's table in a SQLite file, k3s's ``state.db``: import while it is in use, and export."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from dqlite_py.transfer.kine import Row, Written, require_layout
 
 NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
 
-# Names are bytes in etcd; early versions gave their column a type that turns digits into numbers.
-# Who has mended a row by hand has left texts, and nothing where kine writes 0.
+# Names are bytes in etcd, but early kine versions used a column type that turns digits into
+# numbers. A row that was edited by hand may have a text value, or NULL where kine writes 0.
 _READ: Final = """SELECT id, CAST(name AS BLOB), IFNULL(created, 0), IFNULL(deleted, 0),
     IFNULL(create_revision, 0), IFNULL(prev_revision, 0), IFNULL(lease, 0), CAST(value AS BLOB)
     FROM kine ORDER BY id"""
@@ -40,7 +40,7 @@ TABLE: Final = """CREATE TABLE kine(
     lease INTEGER,
     value BLOB,
     old_value BLOB)"""
-# By these names kine finds that they are there.
+# kine recognizes existing indexes by these names.
 INDEXES: Final = (
     "INDEX kine_name_index ON kine (name)",
     "INDEX kine_name_id_index ON kine (name, id)",
@@ -54,10 +54,10 @@ _INSERT: Final = "INSERT INTO kine VALUES(?, CAST(? AS TEXT), ?, ?, ?, ?, ?, ?, 
 
 
 class SqliteTable:
-    """The table in an open file, at one moment: a transaction is open as long as this is used."""
+    """kine's table in an open SQLite file, read within one transaction for a consistent view."""
 
     def __init__(self, name: str, connection: apsw.Connection) -> None:
-        """Raises TransferRefused if there is no such table."""
+        """Check the table and read its revisions. Raises TransferRefused if missing or damaged."""
         self.name = name
         self._connection = connection
         connection.execute("BEGIN")
@@ -88,11 +88,11 @@ def _without_table(name: str, tables: set[str]) -> str:
 
 @contextmanager
 def opened(path: str, folder: str) -> Iterator[SqliteTable]:
-    """Yield the table in a file, which stays as it is.
+    """Yield kine's table in a SQLite file, without modifying the file. Raises TransferRefused.
 
-    A file that k3s has open is read in one transaction, which holds nobody up. Otherwise a copy in
-    ``folder`` is read: SQLite would leave files beside the original, or write what a crash left.
-    Raises TransferRefused.
+    A file that k3s has open is read in one transaction, which blocks no writer. Otherwise a copy in
+    ``directory`` is read, because SQLite would create side files or run crash recovery on the
+    original.
     """
     if os.path.isfile(os.path.join(path, "cluster.yaml")):
         raise TransferRefused(
@@ -113,11 +113,11 @@ def opened(path: str, folder: str) -> Iterator[SqliteTable]:
 
 @contextmanager
 def judged(path: str) -> Iterator[None]:
-    """Say in one line what is wrong with a file that is read."""
+    """Convert errors from reading a SQLite file to TransferRefused with a one-line reason."""
     try:
         yield
     except apsw.FullError:
-        raise  # that is about the copy
+        raise  # concerns the copy, not the source
     except apsw.NotADBError as error:
         why = f"{path} is no SQLite database"
         if etcd_file.is_snapshot(path):
@@ -136,7 +136,7 @@ def judged(path: str) -> Iterator[None]:
 
 
 def copied(path: str, folder: str) -> str:
-    """Copy a database with its WAL and journal into ``folder``, and return the copy's path."""
+    """Copy a database with its WAL and journal into ``directory``, and return the copy's path."""
     copy = os.path.join(folder, "state.db")
     before = os.stat(path)
     for ending in ("", "-wal", "-journal"):
@@ -150,7 +150,7 @@ def copied(path: str, folder: str) -> str:
 
 
 def write(session: apsw.Connection, folder: str, path: str, told: Told) -> int:
-    """Write a keyspace to a new file for k3s, read it back, and return how many rows it has."""
+    """Write a keyspace to a new ``state.db`` for k3s, verify it, and return its row count."""
     compact_revision = kine.settle(session)
     unfinished = os.path.join(folder, "state.db")
     connection = apsw.Connection(unfinished)
@@ -169,7 +169,7 @@ def _write(connection: apsw.Connection, rows: Callable[[], Iterator[Written]], t
             told(1)
             yield (*row, old_value)
 
-    connection.execute("PRAGMA synchronous=OFF")  # the file is made durable once it is whole
+    connection.execute("PRAGMA synchronous=OFF")  # the file is synced once it is complete
     with connection:
         connection.execute(TABLE)
         connection.executemany(_INSERT, bindings())

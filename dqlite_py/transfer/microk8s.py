@@ -61,7 +61,7 @@ def cluster_in(directory: str) -> Cluster:
 
 @contextmanager
 def downloaded(cluster: Cluster, folder: str, warn: Warn) -> Iterator[SqliteTable]:
-    """Yield the table in a dump of the leader's database, which is written to ``folder``.
+    """Yield the table in a dump of the leader's database, which is written to ``directory``.
 
     ``warn`` is called if the database has changed by the time the caller is done with the table.
     Raises TransferRefused.
