@@ -1,7 +1,7 @@
-"""Merges consecutive INSERT statements into one with many rows.
+"""Merging of consecutive INSERT statements into one statement with many rows.
 
-A dump has one statement for each row. Sending and compiling a statement costs tens of times as
-much as storing a small row.
+A dump has one statement for each row. Sending and compiling a statement costs tens of times as much
+as storing a small row.
 """
 
 from __future__ import annotations
@@ -43,11 +43,12 @@ _INSERT: Final = re.compile(
 
 
 def merged(statements: Iterable[str]) -> Iterator[str]:
-    """Yield fewer statements with the effect of ``statements``, provided that all succeed.
+    """Merge consecutive INSERTs, and yield statements with the same effect provided that all
+    succeed.
 
-    The last INSERT of a series stays alone, so that ``changes()`` returns its count afterwards.
-    Immediate foreign keys are checked at the end of a merged statement, so a row may refer to a
-    later row of the same table.
+    The last INSERT of a series is not merged, so that ``changes()`` still returns its count
+    afterwards. Immediate foreign keys are checked at the end of a merged statement, so a row may
+    refer to a later row of the same table.
     """
     series: list[re.Match[str]] = []
     characters = 0

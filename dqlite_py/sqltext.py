@@ -1,4 +1,8 @@
-"""The tokens of SQL, for those who need a word of a statement and leave its grammar to SQLite."""
+"""Lexical analysis of SQL text: tokens, statement boundaries, statement types and quoting.
+
+The driver, the command line and the server share this module. It does not parse SQL's grammar,
+which is left to SQLite.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache, wraps
 from typing import TypeVar
 
-# Comments, strings, quoted names, words, blanks, and every other character alone.
+# A token is a comment, a string, a quoted name, a word, white space, or any other single character.
 TOKEN = re.compile(
     r"""--[^\n]*|/\*.*?(?:\*/|\Z)"""
     r"""|'[^']*(?:''[^']*)*(?:'|\Z)|"[^"]*(?:""[^"]*)*(?:"|\Z)|`[^`]*(?:``[^`]*)*(?:`|\Z)"""
@@ -46,11 +50,11 @@ _UNTIL_PARENTHESIS = re.compile(rf"(?>{_FLAT}|\((?>{_FLAT})*+\))*+", re.DOTALL)
 
 T = TypeVar("T")
 KNOWN_MAX = 256
-KNOWN_CHARACTERS_MAX = 4096  # of one text: a dump has rows of megabytes
+KNOWN_CHARACTERS_MAX = 4096  # longer texts are not cached: a dump has rows of megabytes
 
 
 def statement_pattern(pattern: str) -> re.Pattern[str]:
-    """Compile a case-insensitive pattern that skips the blanks and comments before a statement."""
+    """Compile a case-insensitive pattern that first skips leading white space and comments."""
     return re.compile(f"{BLANKS}(?:{pattern})", re.IGNORECASE | re.DOTALL)
 
 
@@ -60,14 +64,14 @@ def folded(name: str) -> str:
 
 
 def tokens(sql: str) -> Iterator[re.Match[str]]:
-    """Yield the tokens of ``sql`` without blanks and comments."""
+    """Yield a match for each token of ``sql``, except for white space and comments."""
     for found in TOKEN.finditer(sql):
         if not is_blank(found.group()):
             yield found
 
 
 def is_blank(token: str) -> bool:
-    """Tell whether a token is white space or a comment; to SQLite a byte order mark is, too."""
+    """Return whether a token is white space or a comment. SQLite also skips a byte order mark."""
     return token.isspace() or token.startswith(("--", "/*", "\ufeff"))
 
 
@@ -100,18 +104,18 @@ def split(script: str) -> Iterator[str]:
 
 
 def quoted(name: str) -> str:
-    """Return a name as it stands in SQL."""
+    """Return a table, column or other name as a double-quoted SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
 
 def is_complete(text: str) -> bool:
-    """Tell whether ``text`` ends with a whole statement, so that a shell can send it."""
+    """Return whether ``text`` ends with a complete statement, so that a shell can send it."""
     statements = list(split(text))
     return not statements or statement_end(statements[-1]) is not None
 
 
 def remembered(tell: Callable[[str], T]) -> Callable[[str], T]:
-    """Keep what ``tell`` returns for the latest texts that are not long."""
+    """Decorate a function of SQL text with an LRU cache that skips very long texts."""
     known = lru_cache(KNOWN_MAX)(tell)
 
     @wraps(tell)
@@ -122,15 +126,16 @@ def remembered(tell: Callable[[str], T]) -> Callable[[str], T]:
 
 
 def token_texts(sql: str) -> Iterator[str]:
-    """Return the tokens of ``sql`` without blanks and comments."""
+    """Return the text of each token of ``sql``, except for white space and comments."""
     return (found.group() for found in tokens(sql))
 
 
 @remembered
 def verb(sql: str) -> str:
-    """Return the word that says what the statement does, in capitals; empty if there is none.
+    """Return the keyword that gives a statement's type, in upper case; empty if there is none.
 
-    After WITH it is that of the main statement. ROLLBACK TO is one word: it ends no transaction.
+    After WITH, this is the keyword of the main statement. "ROLLBACK TO" counts as a verb of its
+    own, because it does not end the transaction.
     """
     if plain := _PLAIN_VERB.match(sql):
         return plain[1].upper()
@@ -144,7 +149,7 @@ def verb(sql: str) -> str:
 
 
 def _outer_words(sql: str) -> Iterator[str]:
-    """Yield the tokens outside of parentheses in capitals, without tokenizing what is inside."""
+    """Yield the tokens outside of parentheses in upper case, without tokenizing what is inside."""
     position = depth = 0
     while token := TOKEN.match(sql, position):
         word, position = token.group(), token.end()
@@ -156,21 +161,21 @@ def _outer_words(sql: str) -> Iterator[str]:
 
 
 def first_word(sql: str) -> str:
-    """Return the first word of a statement in capitals."""
+    """Return the first token of a statement in upper case; empty if there is none."""
     first = next(tokens(sql), None)
     return "" if first is None else first.group().upper()
 
 
 def is_on(value: str) -> bool:
-    """Tell whether a pragma's value, in small letters, switches it on."""
+    """Return whether a pragma's value, given in lower case, means true."""
     return value in _ON or (value.isdecimal() and int(value) != 0)
 
 
 @remembered
 def parted(sql: str) -> tuple[str, str | None]:
-    """Return a pragma's name in small letters, and its value if it has one."""
+    """Return the name of a PRAGMA and its value (None if it has none), both in lower case."""
     words = [word.lower() for word in token_texts(sql) if word != ";"][1:]
-    if words[1:2] == ["."]:  # a schema
+    if words[1:2] == ["."]:  # skip the schema name
         del words[:2]
     value = words[2].strip("'\"") if len(words) > 2 else None
     return (words[0] if words else ""), value

@@ -1,6 +1,7 @@
 """Parser for BEGIN, COMMIT, ROLLBACK and savepoint statements.
 
-The driver and the HTTP API carry these out themselves, so they must read them as SQLite does.
+The driver and the HTTP API execute these statements themselves, so they must parse them exactly as
+SQLite does.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class Control(NamedTuple):
 
     @property
     def key(self) -> str:
-        """The name by which SQLite finds the savepoint."""
+        """The savepoint's name in the case-insensitive form by which SQLite looks it up."""
         return sqltext.folded(self.savepoint)
 
     def apply_to(self, savepoints: list[str]) -> None:

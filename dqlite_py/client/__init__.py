@@ -1,8 +1,10 @@
-"""SQL on a cluster's databases for Python programs: PEP 249, and the same for asyncio.
+"""The SQL driver: a PEP 249 (DB-API 2.0) interface to a cluster's databases, and an asyncio
+variant.
 
     connection = dqlite_py.connect("dqlite://a,b,c/app")
 
-``dqlite_py`` shows these names too. What speaks to servers is loaded by the first connection.
+The package ``dqlite_py`` exports the same names. The network code is loaded by the first
+connection.
 """
 
 from __future__ import annotations
@@ -60,12 +62,13 @@ __all__ = [
 apilevel: Final = "2.0"
 threadsafety: Final = 2  # threads may share connections
 paramstyle: Final = "qmark"
-# What servers have at least; `SELECT sqlite_version()` asks one.
+# The oldest SQLite version that a server may have. `SELECT sqlite_version()` returns a server's
+# own.
 sqlite_version: Final = "3.50.0"
 sqlite_version_info: Final = (3, 50, 0)
 
 
-# What sqlite3's connect() takes by position.
+# The arguments that sqlite3.connect() accepts by position, in order.
 POSITIONS = (
     *("timeout", "detect_types", "isolation_level", "check_same_thread", "factory"),
     *("cached_statements", "uri"),
@@ -73,10 +76,15 @@ POSITIONS = (
 
 
 def connect(url: str, *arguments: Any, **settings: Any) -> Connection:
-    """Return a connection to the database that ``url`` names; see ``Settings`` for what it can say.
+    """Connect to the database that ``url`` names, and return a ``Connection``.
 
-    sqlite3's arguments are taken too; ``factory`` is a class derived from ``Connection``. Raises
-    OperationalError if no server answers in time, or if there is no such database.
+    The URL has the form ``dqlite://[USER[:PASSWORD]@]HOST[:PORT],.../DATABASE?NAME=VALUE``. Every
+    field of ``Settings`` can be given in the URL or as a keyword argument, which takes precedence.
+    The arguments of ``sqlite3.connect`` are accepted too; ``factory`` must be a subclass of
+    ``Connection``.
+
+    Raises InterfaceError for an invalid URL or setting, and OperationalError if no server responds
+    in time or the database does not exist.
     """
     settings = {**dict(zip(POSITIONS, arguments, strict=False)), **settings}
     factory = settings.pop("factory", Connection)
@@ -84,9 +92,10 @@ def connect(url: str, *arguments: Any, **settings: Any) -> Connection:
 
 
 def aconnect(url: str, **settings: Any) -> Connecting:
-    """Return what gives an AsyncConnection: ``await`` it, or use it in ``async with``.
+    """Connect with asyncio. Await the result to get an ``AsyncConnection``, or use ``async with``.
 
-    The latter closes it at the end. Raises as ``connect`` does.
+    ``async with`` commits (or rolls back after an exception) and closes the connection at the end
+    of the block. The URL, the settings and the errors are those of ``connect``.
     """
     given = _settings(url, settings)
     return Connecting(lambda: open_async_session(given))
@@ -100,7 +109,10 @@ def _settings(url: str, more: dict[str, Any]) -> Settings:
 
 
 class Connecting(Awaitable[AsyncConnection]):
-    """A connection that is not there yet; ``opened`` makes its session in the event loop."""
+    """A pending connection, as ``aconnect`` returns it. Await it, or use it in ``async with``.
+
+    The session is created by calling ``opened`` inside the running event loop.
+    """
 
     def __init__(self, opened: Callable[[], Session]) -> None:
         self._opened = opened

@@ -1,4 +1,4 @@
-"""The asyncio twin of ``connection``: the same, with ``await`` where a server is asked."""
+"""The asyncio connection and cursor. Methods that contact a server are coroutines."""
 
 from __future__ import annotations
 
@@ -17,30 +17,32 @@ T = TypeVar("T")
 
 
 class AsyncConnection:
-    """A database of a cluster; tasks that share it take turns. See ``Connection``.
+    """An asyncio connection to one database of a cluster. It behaves like ``Connection``.
 
-    As a context manager it commits, or rolls back after an exception, and stays open.
+    Tasks may share a connection: their calls run one at a time, in the same transaction. As a
+    context manager, the connection commits at the end of the block, or rolls back after an
+    exception, and stays open.
     """
 
     def __init__(self, session: Session) -> None:
         self.session = session
-        self.turn = asyncio.Lock()  # answers come in the order of the requests
+        self.turn = asyncio.Lock()  # serializes calls, so that responses match requests
         self.row_factory: RowFactory | None = None
 
     @property
     def autocommit(self) -> int:
-        """Whether each statement is a transaction of its own."""
+        """Whether each statement commits by itself; see ``Connection.autocommit``."""
         return self.session.control
 
     async def set_autocommit(self, value: int) -> None:
-        """Change ``autocommit``; to True commits what is open."""
+        """Set ``autocommit``. Setting it to True commits the open transaction."""
         if value is True and not self.session.autocommit and self.in_transaction:
             await self.commit()
         self.session.set_control(value)
 
     @property
     def text_factory(self) -> Any:
-        """See ``Connection.text_factory``."""
+        """The function that converts TEXT values; see ``Connection.text_factory``."""
         return self.session.text_factory
 
     @text_factory.setter
@@ -49,7 +51,9 @@ class AsyncConnection:
 
     @property
     def total_changes(self) -> int:
-        """How many rows this connection has changed."""
+        """The number of rows that this connection has inserted, updated or deleted since it was
+        opened.
+        """
         return int(self.session.kept.state.total_changes)
 
     @property
@@ -64,28 +68,35 @@ class AsyncConnection:
     async def execute(
         self, sql: str, parameters: Values = (), *, consistency: str | None = None
     ) -> AsyncCursor:
-        """Return a new cursor that has run this statement."""
+        """Run one statement on a new cursor, and return that cursor. See ``Cursor.execute``."""
         return await self.cursor().execute(sql, parameters, consistency=consistency)
 
     async def executemany(self, sql: str, parameters: Iterable[Values]) -> AsyncCursor:
-        """Return a new cursor that has run this statement for each of ``parameters``."""
+        """Run a write statement once for each item of ``parameters``, and return the new cursor."""
         return await self.cursor().executemany(sql, parameters)
 
     async def executescript(self, script: str) -> AsyncCursor:
-        """Commit, then run all statements of ``script``, all of them or none."""
+        """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
         return await self.cursor().executescript(script)
 
     async def blobopen(self, table: str, column: str, row: int) -> AsyncBlob:
-        """Return a blob to be read and written in pieces; ``zeroblob(N)`` makes one of N bytes."""
+        """Open the blob in ``column`` of the row with rowid ``row`` for incremental reads and
+        writes.
+
+        A blob cannot change its size. Create one of N bytes with the SQL function ``zeroblob(N)``.
+        """
         return await AsyncBlob(self.session, table, column, row, self.turn).open()
 
     async def changes(self, *tables: str, since: str = "") -> AsyncFeed:
-        """Return the transactions that are committed from now on; see ``Connection.changes``."""
+        """Open a change feed: an async iterator of committed transactions.
+
+        See ``Connection.changes``.
+        """
         feed = AsyncFeed(self.session.servers.beside(), self.session.settings, tables, since)
         return await feed.open()
 
     async def interrupt(self) -> None:
-        """Let the statement that runs in another task end; see ``Connection.interrupt``."""
+        """Interrupt the statement that another task is running. See ``Connection.interrupt``."""
         await self.session.interrupt()
 
     async def commit(self) -> None:
@@ -94,12 +105,12 @@ class AsyncConnection:
             await self.session.commit()
 
     async def rollback(self) -> None:
-        """Undo the open transaction."""
+        """Roll back the open transaction, if there is one."""
         async with self.turn:
             await self.session.rollback()
 
     async def close(self) -> None:
-        """Undo what is open and end the connection."""
+        """Close the connection. An open transaction is rolled back."""
         await self.session.close()
 
     async def __aenter__(self) -> Self:
@@ -124,7 +135,7 @@ class AsyncConnection:
 
 
 class AsyncCursor(CursorState):
-    """One statement at a time, and its rows as they arrive. See ``Cursor``."""
+    """An asyncio cursor, which runs one statement at a time and streams its rows. See ``Cursor``."""
 
     def __init__(self, connection: AsyncConnection) -> None:
         super().__init__(connection.session, connection.row_factory)
@@ -133,35 +144,35 @@ class AsyncCursor(CursorState):
     async def execute(
         self, sql: str, parameters: Values = (), *, consistency: str | None = None
     ) -> Self:
-        """Run a statement; see ``Cursor.execute``."""
+        """Run one statement, and return this cursor. See ``Cursor.execute``."""
         self._show(await self._run(lambda s: s.execute(sql, parameters, consistency)))
         return self
 
     async def executemany(self, sql: str, parameters: Iterable[Values]) -> Self:
-        """Run a writing statement for each of ``parameters``, all in one transaction."""
+        """Run a write statement once for each item of ``parameters``, all in one transaction."""
         self._show(await self._run(lambda s: s.execute_many(sql, parameters)))
         return self
 
     async def executescript(self, script: str) -> Self:
-        """See ``AsyncConnection.executescript``."""
+        """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
         await self._run(lambda s: s.execute_script(script))
         self._show(Rows())
         return self
 
     async def fetchone(self) -> Any:
-        """Return the next row, None after the last."""
+        """Return the next row, or None if no rows remain."""
         return await anext(self, None)
 
     async def fetchmany(self, size: int | None = None) -> list[Any]:
-        """Return the next ``size`` rows (default: ``arraysize``), fewer at the end."""
+        """Return the next ``size`` rows (default: ``arraysize``), or fewer if the result ends."""
         return self._made(await self._open().take(self.arraysize if size is None else size))
 
     async def fetchall(self) -> list[Any]:
-        """Return all rows that are left."""
+        """Return all remaining rows."""
         return self._made(await self._open().take())
 
     async def close(self) -> None:
-        """Let go of the rows; the cursor can not be used again."""
+        """Close the cursor and discard its remaining rows. The cursor cannot be used again."""
         self._end()
 
     def __aiter__(self) -> Self:

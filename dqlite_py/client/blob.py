@@ -1,4 +1,4 @@
-"""A blob read and written in pieces, as sqlite3's ``Blob``: it keeps its size."""
+"""Incremental blob I/O, like ``sqlite3.Blob``. A blob cannot change its size."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ NOBODY_ELSE: AbstractAsyncContextManager[None] = nullcontext()
 
 
 class AsyncBlob:
-    """A value of a table, with a position. Writing needs a transaction, which it begins if need be.
+    """A file-like handle to one blob in a table, for asyncio.
 
-    Nothing is held between calls: reading sees what the connection's next statement would see.
+    The handle holds no server resources between calls: a read sees what the connection's next
+    statement would see. A write joins the open transaction, or begins one like any other write.
     """
 
     def __init__(
@@ -34,21 +35,21 @@ class AsyncBlob:
         *,
         readonly: bool = False,
     ) -> None:
-        """``turn`` is held while the session is asked."""
+        """``lock`` is held during each call to the session."""
         self._readonly = readonly
         self._closed = False
         self._session = session
         self._turn = turn
         self._at = sql_pb2.TransactRequest.WriteBlob(table=table, column=column, rowid=rowid)
         self._query = f"FROM {quoted(table)} WHERE rowid = ?"
-        # Alone, the name of no column would be a text.
+        # Qualify the column, because SQLite takes an unknown quoted name for a string.
         self._value = f"{quoted(table)}.{quoted(column)}"
         self._column = f"CAST({self._value} AS BLOB)"
         self._size = 0
         self._position = 0
 
     async def open(self) -> Self:
-        """Look how large it is. Raises OperationalError if there is neither blob nor text."""
+        """Fetch the blob's size. Raises OperationalError if the value is neither a blob nor text."""
         query = f"SELECT typeof({self._value}), length({self._column})"
         kind, size = await self._ask(query, self._at.rowid)
         if kind not in {"blob", "text"}:
@@ -57,7 +58,9 @@ class AsyncBlob:
         return self
 
     async def read(self, length: int = -1) -> bytes:
-        """Return the next ``length`` bytes, or all that are left."""
+        """Read ``length`` bytes from the current position, or all remaining bytes if it is
+        negative.
+        """
         self._check_open()
         left = self._size - self._position
         end = self._position + (left if length < 0 else min(length, left))
@@ -72,7 +75,7 @@ class AsyncBlob:
         return data
 
     async def write(self, data: bytes) -> None:
-        """Overwrite what is at the position. Raises ValueError if it would grow."""
+        """Write ``data`` at the current position. Raises ValueError if it does not fit in the blob."""
         self._check_open()
         if self._readonly:
             raise OperationalError("the blob is readonly", READONLY, "SQLITE_READONLY")
@@ -84,7 +87,7 @@ class AsyncBlob:
         self._position += len(data)
 
     def seek(self, offset: int, origin: int = io.SEEK_SET) -> None:
-        """Move the position. Raises ValueError if it would leave the blob."""
+        """Set the position, relative to ``origin``. Raises ValueError if it is outside the blob."""
         self._check_open()
         starts = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size}
         if origin not in starts:
@@ -95,12 +98,12 @@ class AsyncBlob:
         self._position = start + offset
 
     def tell(self) -> int:
-        """Return the position."""
+        """Return the current position in the blob."""
         self._check_open()
         return self._position
 
     def close(self) -> None:
-        """Let it be used no more; no server holds it open."""
+        """Close the handle, so that further use raises ProgrammingError. No server is contacted."""
         self._closed = True
 
     def __len__(self) -> int:
@@ -109,7 +112,7 @@ class AsyncBlob:
 
     def _check_open(self) -> None:
         if self._closed:
-            raise ProgrammingError("Cannot operate on a closed blob.")  # sqlite3's words
+            raise ProgrammingError("Cannot operate on a closed blob.")  # sqlite3's text
 
     def _pieces(self, data: bytes) -> Iterator[sql_pb2.TransactRequest.WriteBlob]:
         for start in range(0, len(data), REQUEST_MAX_BYTES):
@@ -129,7 +132,12 @@ class AsyncBlob:
 
 
 class Blob:
-    """See ``AsyncBlob``; a context manager, as sqlite3's."""
+    """A file-like handle to one blob in a table, like ``sqlite3.Blob``.
+
+    It supports ``read``, ``write``, ``seek``, ``tell``, ``close``, ``len()``, indexing and slicing,
+    and closes itself when used as a context manager. ``AsyncBlob`` describes the transaction
+    behaviour.
+    """
 
     def __init__(self, blob: AsyncBlob, run: Any) -> None:
         self._blob = blob
@@ -139,11 +147,13 @@ class Blob:
         self.close = blob.close
 
     def read(self, length: int = -1) -> bytes:
-        """Return the next ``length`` bytes, or all that are left."""
+        """Read ``length`` bytes from the current position, or all remaining bytes if it is
+        negative.
+        """
         return self._run(self._blob.read(length))  # type: ignore[no-any-return]
 
     def write(self, data: bytes) -> None:
-        """Overwrite what is at the position. Raises ValueError if it would grow."""
+        """Write ``data`` at the current position. Raises ValueError if it does not fit in the blob."""
         self._run(self._blob.write(data))
 
     def __len__(self) -> int:
@@ -182,7 +192,7 @@ class Blob:
         return found % size
 
     def _at(self, place: int, act: Callable[[], Any]) -> Any:
-        """Do something elsewhere in the blob, which leaves the position as it is."""
+        """Run ``action`` at another position in the blob, then restore the current position."""
         before = self.tell()
         self.seek(place)
         try:

@@ -1,4 +1,4 @@
-"""PEP 249's connection and cursor."""
+"""The blocking connection and cursor of PEP 249."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from dqlite_py.client.wire import finish
 T = TypeVar("T")
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 RowFactory = Callable[[Any, tuple[Any, ...]], Any]
-# sqlite3's getlimit(), by category. A value and a statement are as long as an entry of the log lets
-# them be; databases can not be attached, and no other thread sorts for a query.
+# The values of getlimit(), indexed by category. The sizes of values and statements follow from the
+# size of a log entry. Databases cannot be attached, and queries get no worker threads.
 LIMITS: Final = (48 << 20, 4 << 20, 2000, 1000, 500, 250_000_000, 127, 0, 50_000, 32_766, 1000, 0)
 
 
@@ -43,12 +43,15 @@ _TUNED = "each server has its own"
 
 
 class Connection:
-    """A database of a cluster. Threads that share a connection take turns, and its transaction.
+    """A connection to one database of a cluster, with the interface of ``sqlite3.Connection``.
 
-    Without ``autocommit`` a write begins a transaction, which lasts until ``commit`` or
-    ``rollback``. ``TransactionLost`` says that it had no effect and can be run again after
-    ``rollback``; ``OutcomeUnknown`` that nobody can tell. As a context manager it commits, or
-    rolls back after an exception, and stays open, as in sqlite3.
+    Unless ``autocommit`` is on, a write begins a transaction, which lasts until ``commit`` or
+    ``rollback``. ``TransactionLost`` means that the transaction had no effect: call ``rollback``
+    and retry it. ``OutcomeUnknown`` means that a write may or may not have been committed.
+
+    Threads may share a connection: their calls run one at a time, in the same transaction. As a
+    context manager, the connection commits at the end of the block, or rolls back after an
+    exception, and stays open.
     """
 
     Warning = exceptions.Warning
@@ -71,15 +74,21 @@ class Connection:
         forks.watch(self)
 
     def leave_behind(self) -> None:
-        """(in a process just forked) Wait for no thread of the parent's."""
+        """Reset the lock in a forked child, because a thread of the parent may have held it.
+
+        The driver calls this method itself after a fork.
+        """
         self._turn, self._waits = RLock(), False
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        """Return what comes of ``work``, when it is this thread's turn."""
-        if self._run is not finish:  # all is one thread's there
+        """Run one of the driver's coroutines under the connection's lock, and return its result.
+
+        This method is meant for the driver's own cursors and blobs.
+        """
+        if self._run is not finish:  # a greenlet runner uses only one thread
             return self._run(work)
         with self._turn:
-            if self._waits:  # a handler of a signal, or a callback, of this very thread
+            if self._waits:  # re-entered by a signal handler or callback on this thread
                 work.close()
                 raise exceptions.ProgrammingError("the connection waits for a server: use another")
             self._waits = True
@@ -90,9 +99,13 @@ class Connection:
 
     @property
     def autocommit(self) -> int:
-        """Whether each statement is a transaction of its own; setting it to True commits.
+        """Whether each statement commits by itself.
 
-        Otherwise sqlite3's -1, which is false here: ``isolation_level`` decides.
+        Setting it to True commits the open transaction.
+
+        If ``isolation_level`` controls transactions, the value is -1
+        (``LEGACY_TRANSACTION_CONTROL``), as in ``sqlite3``. Unlike there, that value is falsy while
+        writes begin transactions.
         """
         return self.session.control
 
@@ -104,10 +117,14 @@ class Connection:
 
     @property
     def isolation_level(self) -> str | None:
-        """``DEFERRED``: a transaction holds up other writers from its first write on.
+        """When a transaction begins, and which reads it protects.
 
-        ``IMMEDIATE``: from its first statement on, so that what it reads stays true. None: each
-        statement is a transaction of its own, unless ``BEGIN`` was said.
+        - ``"DEFERRED"``: the first write begins the transaction and blocks other writers.
+        - ``"SERIALIZABLE"``: like DEFERRED, but the transaction fails with ``TransactionLost`` if a
+          table that was read before its first write has changed since.
+        - ``"IMMEDIATE"``: a read also begins the transaction, so the data that it has read cannot
+          change.
+        - None: each statement commits by itself, unless the program has executed ``BEGIN``.
         """
         return None if self.session.autocommit else self.session.isolation_level
 
@@ -120,7 +137,7 @@ class Connection:
 
     @property
     def text_factory(self) -> Any:
-        """What makes a text of a row: ``str``, or anything that takes its UTF-8."""
+        """The function that converts TEXT values: ``str``, or a callable that takes UTF-8 bytes."""
         return self.session.text_factory
 
     @text_factory.setter
@@ -129,7 +146,9 @@ class Connection:
 
     @property
     def total_changes(self) -> int:
-        """How many rows this connection has changed."""
+        """The number of rows that this connection has inserted, updated or deleted since it was
+        opened.
+        """
         return int(self.session.kept.state.total_changes)
 
     @property
@@ -139,11 +158,11 @@ class Connection:
 
     @property
     def closed(self) -> bool:
-        """Whether ``close`` was called."""
+        """Whether the connection has been closed."""
         return self.session.closed
 
     def cursor(self, factory: Any = None) -> Any:
-        """Return a new cursor, or what ``factory`` makes of the connection."""
+        """Return a new cursor. If ``factory`` is given, return ``factory(connection)`` instead."""
         if self.session.closed:
             raise exceptions.ProgrammingError(exceptions.CLOSED)
         return Cursor(self) if factory is None else factory(self)
@@ -151,34 +170,46 @@ class Connection:
     def execute(
         self, sql: str, parameters: Values = (), *, consistency: str | None = None
     ) -> Cursor:
-        """Return a new cursor that has run this statement."""
+        """Run one statement on a new cursor, and return that cursor. See ``Cursor.execute``."""
         cursor: Cursor = self.cursor()
         return cursor.execute(sql, parameters, consistency=consistency)
 
     def executemany(self, sql: str, parameters: Iterable[Values]) -> Cursor:
-        """Return a new cursor that has run this statement for each of ``parameters``."""
+        """Run a write statement once for each item of ``parameters``, and return the new cursor."""
         cursor: Cursor = self.cursor()
         return cursor.executemany(sql, parameters)
 
     def executescript(self, script: str) -> Cursor:
-        """Commit, then run all statements of ``script``, all of them or none."""
+        """Commit the open transaction, then run the statements of ``script`` atomically.
+
+        A script that contains BEGIN, COMMIT or SAVEPOINT controls its own transactions. A pragma
+        that reads a value or sets an option of the connection splits the script into separately
+        committed parts.
+        """
         cursor: Cursor = self.cursor()
         return cursor.executescript(script)
 
     def blobopen(
         self, table: str, column: str, row: int, *, readonly: bool = False, name: str = "main"
     ) -> Blob:
-        """Return a blob to be read and written in pieces; ``zeroblob(N)`` makes one of N bytes."""
+        """Open the blob in ``column`` of the row with rowid ``row`` for incremental reads and
+        writes.
+
+        A blob cannot change its size. Create one of N bytes with the SQL function ``zeroblob(N)``.
+        """
         if name != "main":
             raise exceptions.OperationalError(f"no such table: {name}.{table}")
         blob = AsyncBlob(self.session, table, column, row, readonly=readonly)
         return Blob(self.run(blob.open()), self.run)
 
     def changes(self, *tables: str, since: str = "") -> Feed:
-        """Return the transactions that are committed from now on, or behind a position, in order.
+        """Open a change feed: an iterator of the database's committed transactions, in commit
+        order.
 
-        ``tables`` are those to be told of, none for all. Raises OperationalError if the database
-        keeps no changes, or not those behind ``since`` any more. See ``AsyncFeed``.
+        The feed reports changes to ``tables``, or to all tables if none is named. It starts after
+        the position ``since``, or at the present if that is empty. Raises OperationalError if the
+        change log is not enabled (``PRAGMA change_log``) or no longer reaches back to ``since``.
+        ``AsyncFeed`` describes the guarantees.
         """
         feed = AsyncFeed(self.session.servers.beside(), self.session.settings, tables, since)
         return Feed(feed, self._run)
@@ -200,9 +231,10 @@ class Connection:
             yield from dump.in_transaction(dump.statements(query, names))
 
     def backup(self, target: sqlite3.Connection | Connection, **how: Any) -> None:
-        """Copy the database, as it was committed at one moment, into one of sqlite3 or of ours.
+        """Copy a consistent snapshot of the committed database into ``target``.
 
-        ``how`` is what sqlite3's ``backup`` takes besides.
+        ``target`` is a connection of ``sqlite3`` or of this driver. For a ``sqlite3`` target,
+        further keyword arguments are passed to ``sqlite3.Connection.backup``.
         """
         if target is self:
             raise ValueError("target cannot be the same connection instance")
@@ -219,9 +251,12 @@ class Connection:
     ) -> None:
         """Replace the whole database with a SQLite database, in one transaction.
 
-        ``source`` is a connection of sqlite3 or the path of a file. Rowids, virtual tables and
-        statistics are preserved. ``told`` is called now and then with the number of bytes uploaded.
-        Raises OutcomeUnknown if the restore may have taken effect; any other error changes nothing.
+        ``source`` is a ``sqlite3`` connection or the path of a file. Rowids, virtual tables and
+        statistics are preserved. ``told`` is a progress callback, which receives the number of
+        bytes uploaded so far.
+
+        Raises OutcomeUnknown if the restore may have taken effect. After any other error the
+        database is unchanged.
         """
         if self.in_transaction:
             raise exceptions.ProgrammingError("a transaction is open: commit or roll back before")
@@ -245,11 +280,16 @@ class Connection:
         return LIMITS[category]
 
     def set_trace_callback(self, callback: Callable[[str], Any] | None) -> None:
-        """Let ``callback`` be told of each statement, as it was written; None: nobody."""
+        """Call ``callback`` with the text of each statement, without its parameters; None disables
+        it.
+        """
         self.session.trace = callback or (lambda _statement: None)
 
     def set_progress_handler(self, handler: Callable[[], Any] | None, n: int) -> None:
-        """Take None; raise NotSupportedError for a handler: ``interrupt`` ends a statement."""
+        """Raise NotSupportedError unless ``handler`` is None.
+
+        Use ``interrupt`` to stop a statement.
+        """
         del n
         if handler is not None:
             raise exceptions.NotSupportedError(
@@ -257,7 +297,7 @@ class Connection:
             )
 
     def set_authorizer(self, authorizer: Callable[..., int] | None) -> None:
-        """Take None; raise NotSupportedError for an authorizer: servers have users and roles."""
+        """Raise NotSupportedError unless ``authorizer`` is None. Use the cluster's users and roles."""
         if authorizer is not None:
             raise exceptions.NotSupportedError(
                 "set_authorizer() is not there: the servers' users and roles say who may do what, "
@@ -267,22 +307,33 @@ class Connection:
     def create_function(
         self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
     ) -> None:
-        """Let queries call a function in Python; of a member in this process, outside transactions.
+        """Register a Python function for use in SQL queries.
 
-        Raises NotSupportedError elsewhere, as the next three do.
+        This works only on a connection from ``Node.connect``, for queries outside a transaction.
+        Any other connection raises NotSupportedError.
         """
         self._lending("create_function").function(name, narg, func, deterministic=deterministic)
 
     def create_aggregate(self, name: str, n_arg: int, aggregate_class: Any) -> None:
-        """Let queries use a class with ``step`` and ``finalize``; see ``create_function``."""
+        """Register an aggregate function: a class with the methods ``step`` and ``finalize``.
+
+        The restrictions of ``create_function`` apply.
+        """
         self._lending("create_aggregate").aggregate(name, n_arg, aggregate_class)
 
     def create_window_function(self, name: str, num_params: int, aggregate_class: Any) -> None:
-        """Let queries use one with ``value`` and ``inverse`` too; see ``create_function``."""
+        """Register a window function: a class with ``step``, ``value``, ``inverse`` and
+        ``finalize``.
+
+        The restrictions of ``create_function`` apply.
+        """
         self._lending("create_window_function").window(name, num_params, aggregate_class)
 
     def create_collation(self, name: str, callback: Callable[[str, str], int] | None) -> None:
-        """Let queries order texts by a function in Python; see ``create_function``."""
+        """Register a Python function that compares two strings as a collation.
+
+        The restrictions of ``create_function`` apply.
+        """
         self._lending("create_collation").collation(name, callback)
 
     def _lending(self, asked: str) -> Any:
@@ -299,27 +350,29 @@ class Connection:
     deserialize = _absent("deserialize", "executescript() takes what iterdump() gives")
 
     def interrupt(self) -> None:
-        """(any thread) Let the statement that runs end with OperationalError: interrupted.
+        """Interrupt the running statement, which raises OperationalError. Any thread may call this.
 
-        As in SQLite, a transaction goes on if that was a query, and is undone if it was a write.
-        Raises OperationalError if no server can be told.
+        As in SQLite, the open transaction continues after an interrupted query, and is rolled back
+        after an interrupted write. Raises OperationalError if no server can be reached.
         """
-        self._run(self.session.interrupt())  # out of turn
+        self._run(self.session.interrupt())  # bypasses the lock, which the statement holds
 
     def commit(self) -> None:
-        """Commit the open transaction. Raises TransactionLost or OutcomeUnknown.
+        """Commit the open transaction, if there is one.
 
-        After an interrupted call, another call completes the commit or reports why it cannot.
+        Raises TransactionLost if the transaction had no effect, or OutcomeUnknown if it may have
+        been committed. If the call is interrupted, for example by KeyboardInterrupt, call it again
+        to complete the commit or learn why it failed.
         """
         self.run(self.session.commit())
 
     def rollback(self) -> None:
-        """Undo the open transaction."""
+        """Roll back the open transaction, if there is one."""
         self.run(self.session.rollback())
 
     def close(self) -> None:
-        """Undo what is open and end the connection."""
-        self._run(self.session.close())  # out of turn: it ends what others wait for
+        """Close the connection. An open transaction is rolled back."""
+        self._run(self.session.close())  # bypasses the lock, to cancel other threads' calls
 
     def __enter__(self) -> Self:
         return self
@@ -343,7 +396,10 @@ class Connection:
 
 
 def opened(session: Session, factory: type[Connection] = Connection) -> Connection:
-    """Return a connection whose database has answered; raises as ``Session.connect`` does."""
+    """Wrap a session in a connection and check that its database responds.
+
+    Raises OperationalError if no server responds or the database does not exist.
+    """
     connection = factory(session)
     try:
         finish(session.connect())
@@ -354,11 +410,11 @@ def opened(session: Session, factory: type[Connection] = Connection) -> Connecti
 
 
 class CursorState:
-    """What a cursor shows of its last statement; the asyncio twin's too."""
+    """The state of a cursor's last statement, shared by ``Cursor`` and ``AsyncCursor``."""
 
     def __init__(self, session: Session, row_factory: RowFactory | None) -> None:
         self.arraysize = 1
-        self.rowcount = -1  # of rows that the last statement has changed, if it was to change any
+        self.rowcount = -1  # rows changed by the last INSERT, UPDATE or DELETE, else -1
         self.lastrowid: int | None = None
         self.row_factory = row_factory
         self._session = session
@@ -368,7 +424,10 @@ class CursorState:
 
     @property
     def description(self) -> Description | None:
-        """A tuple for each column, its name first and its declared type second; None if no rows."""
+        """The columns of the last result, or None if the statement returns no columns.
+
+        Each column is a 7-tuple of its name, its declared type (or None), and five times None.
+        """
         return self._description
 
     def _open(self) -> Rows:
@@ -401,7 +460,7 @@ class CursorState:
         if self._shape is not None:
             rows = list(map(self._shape, rows))
         factory = self.row_factory
-        if factory is sqlite3.Row:  # it takes rows of its own cursors only
+        if factory is sqlite3.Row:  # sqlite3.Row accepts only sqlite3's own cursors
             factory = Row
         return rows if factory is None else [factory(self, row) for row in rows]
 
@@ -412,7 +471,7 @@ class CursorState:
 
 
 class Cursor(CursorState):
-    """One statement at a time, and its rows as they arrive."""
+    """A PEP 249 cursor, which runs one statement at a time and streams its rows."""
 
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection.session, connection.row_factory)
@@ -420,10 +479,12 @@ class Cursor(CursorState):
         self.run: Run = connection.run
 
     def execute(self, sql: str, parameters: Values = (), *, consistency: str | None = None) -> Self:
-        """Run a statement; ``?`` takes values by position, ``:name`` from a mapping.
+        """Run one statement, and return this cursor.
 
-        ``consistency`` is for this read alone; the connection's own holds without it. A read within
-        an open transaction sees what that has written.
+        ``parameters`` is a sequence for ``?`` placeholders, or a mapping for ``:name``
+        placeholders. ``consistency`` (``"linearizable"``, ``"bounded(SECONDS)"`` or ``"local"``)
+        overrides the connection's setting for this read. A read inside a transaction always sees
+        that transaction's writes.
         """
         if self._rows is not NO_ROWS:
             self._forget()
@@ -431,41 +492,41 @@ class Cursor(CursorState):
         return self
 
     def executemany(self, sql: str, parameters: Iterable[Values]) -> Self:
-        """Run a writing statement for each of ``parameters``, all in one transaction."""
+        """Run a write statement once for each item of ``parameters``, all in one transaction."""
         self._forget()
         self._show(self.connection.run(self._session.execute_many(sql, parameters)))
         return self
 
     def executescript(self, script: str) -> Self:
-        """See ``Connection.executescript``."""
+        """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
         self._forget()
         self.connection.run(self._session.execute_script(script))
         self._show(Rows())
         return self
 
     def fetchone(self) -> Any:
-        """Return the next row, None after the last."""
+        """Return the next row, or None if no rows remain."""
         return next(self, None)
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
-        """Return the next ``size`` rows (default: ``arraysize``), fewer at the end."""
+        """Return the next ``size`` rows (default: ``arraysize``), or fewer if the result ends."""
         return self._made(self.run(self._open().take(self.arraysize if size is None else size)))
 
     def fetchall(self) -> list[Any]:
-        """Return all rows that are left."""
+        """Return all remaining rows."""
         rows = self._open()
         rest = rows.rest_here()
         return self._made(self.run(rows.take()) if rest is None else rest)
 
     def close(self) -> None:
-        """Let go of the rows; the cursor can not be used again."""
+        """Close the cursor and discard its remaining rows. The cursor cannot be used again."""
         self._end()
 
     def setinputsizes(self, sizes: Sequence[Any]) -> None:
-        """Do nothing: SQLite needs no sizes."""
+        """Do nothing. PEP 249 requires this method, but SQLite needs no size hints."""
 
     def setoutputsize(self, size: int, column: int | None = None) -> None:
-        """Do nothing: SQLite needs no sizes."""
+        """Do nothing. PEP 249 requires this method, but SQLite needs no size hints."""
 
     def __iter__(self) -> Self:
         return self

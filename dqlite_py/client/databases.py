@@ -1,4 +1,4 @@
-"""Whole databases of a cluster: creating, limiting, dropping, listing and copying them."""
+"""Administration of a cluster's databases: create, drop, list, and set quotas."""
 
 from __future__ import annotations
 
@@ -33,9 +33,10 @@ async def create(
     quota_bytes: int = 0,
     foreign_keys: bool = False,
 ) -> None:
-    """Create a database. Raises ProgrammingError if it exists, unless ``if_absent``.
+    """Create a database. Raises ProgrammingError if it exists, unless ``if_absent`` is set.
 
-    With ``foreign_keys`` it enforces them by default; servers of older releases ignore that.
+    With ``foreign_keys``, the database enforces foreign keys by default. Servers of older releases
+    ignore that option.
     """
     request = sql_pb2.CreateDatabaseRequest(
         name=name, if_absent=if_absent, quota_bytes=quota_bytes, foreign_keys=foreign_keys
@@ -45,17 +46,17 @@ async def create(
 
 
 async def set_quota(servers: Servers, name: str, quota_bytes: int) -> None:
-    """Let a database have so many bytes, 0 for any number.
+    """Limit the size of a database to ``quota_bytes``; 0 removes the limit.
 
-    One that is larger stays as it is; what would make it grow fails with SQLITE_FULL. Raises
-    OperationalError if there is no such database.
+    A database that is already larger keeps its data, but writes that would grow it fail with
+    SQLITE_FULL. Raises OperationalError if the database does not exist.
     """
     request = sql_pb2.SetQuotaRequest(name=name, quota_bytes=quota_bytes)
-    await servers.ask(SET_QUOTA, request, Effect.NONE)  # twice is as good as once
+    await servers.ask(SET_QUOTA, request, Effect.NONE)
 
 
 async def drop(servers: Servers, name: str) -> None:
-    """Drop a database with all that is in it. Raises OperationalError if there is none."""
+    """Drop a database and all its data. Raises OperationalError if it does not exist."""
     request = sql_pb2.DropDatabaseRequest(name=name)
     await servers.ask(DROP_DATABASE, request, Effect.REPEATED)
 
@@ -67,15 +68,15 @@ async def listed(servers: Servers) -> Sequence[sql_pb2.Database]:
 
 
 async def copy(servers: Servers, name: str, write: Callable[[bytes], Any]) -> None:
-    """Give ``write`` the database as a file, as it was at one moment, piece by piece.
+    """Download a consistent copy of a database file, and pass each chunk to ``write``.
 
-    Raises OperationalError if it broke off or arrived with other bytes than it was sent with; what
-    was written is of no use then.
+    Raises OperationalError if the download is cut off or its checksum does not match. The data
+    written so far must then be discarded.
     """
     request = sql_pb2.BackupRequest(database=name)
 
     async def once(wire: Wire, metadata: Metadata, left_s: float) -> tuple[Stream, Any]:
-        del left_s  # a copy takes as long as it takes
+        del left_s  # a download has no deadline
         stream = await wire.listen(BACKUP, request, metadata)
         return stream, await stream.receive()
 
@@ -94,8 +95,8 @@ async def copy(servers: Servers, name: str, write: Callable[[bytes], Any]) -> No
 
 
 def take_over(path: str) -> None:
-    """Take the server's own tables out of a copy, which is its reader's from now on."""
-    # One that this SQLite is too old for stays as it is, with a table too many.
+    """Drop the server's internal tables from a downloaded database file."""
+    # If the local SQLite is too old to read the file, the internal tables remain.
     with suppress(sqlite3.DatabaseError), closing(sqlite3.connect(path)) as connection:
         names = "SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB '_dqlite_*'"
         for (name,) in connection.execute(names).fetchall():

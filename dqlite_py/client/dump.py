@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 Row = tuple[Any, ...]
 Query = Callable[[str, Row], Iterable[Row]]
-"""Runs a statement with parameters on the database to dump, and returns its unconverted rows."""
+"""A function that runs a statement with parameters on the database and returns unconverted rows."""
 
 KEYS_OFF: Final = "PRAGMA foreign_keys=OFF;"  # a table may precede the table that it refers to
 BEGIN: Final = "BEGIN TRANSACTION;"
@@ -50,8 +50,8 @@ _OBJECTS: Final = """
 _HAS_FOREIGN_KEYS: Final = """
     SELECT 1 FROM sqlite_schema AS s, pragma_foreign_key_list(s.name) WHERE s.type = 'table' LIMIT 1
 """
-# Text and blobs travel as bytes behind a type letter: quote() cuts text at a NUL, and text need not
-# be valid UTF-8. Older versions of quote() write infinity as a name.
+# Text and blobs are fetched as bytes with a type letter in front, because quote() cuts text at a
+# NUL and text need not be valid UTF-8. Older versions of quote() write infinity as a name.
 _VALUE: Final = """CASE typeof({0}) WHEN 'text' THEN CAST('t' || {0} AS BLOB)
     WHEN 'blob' THEN CAST('b' || {0} AS BLOB) WHEN 'real' THEN
     CASE {0} + 0 WHEN 9e999 THEN '9e999' WHEN -9e999 THEN '-9e999' ELSE quote({0}) END
@@ -59,7 +59,7 @@ _VALUE: Final = """CASE typeof({0}) WHEN 'text' THEN CAST('t' || {0} AS BLOB)
 
 
 class _Object(NamedTuple):
-    """A row of the schema."""
+    """A row of sqlite_schema: a table, index, view or trigger."""
 
     kind: str
     name: str
@@ -80,16 +80,17 @@ class _Layout(NamedTuple):
 
 
 def dumped(path: str, names: Sequence[str] = (), *, whole: bool = False) -> Iterator[str]:
-    """Yield the dump of the file at ``path``, which must not change meanwhile.
+    """Yield the dump of the database file at ``path``, which must not change meanwhile.
 
-    See ``statements`` for the other arguments. Raises DatabaseError if SQLite cannot read the file.
+    See ``dump_statements`` for the other arguments. Raises DatabaseError if SQLite cannot read the
+    file.
     """
     with reading(path) as query:
         yield from statements(query, names, whole=whole)
 
 
 def open_file(path: str) -> apsw.Connection:
-    """Open a file with the servers' SQLite, whose schemas Python's ``sqlite3`` may not parse."""
+    """Open a database file read-only with apsw. Python's ``sqlite3`` may be too old for its schema."""
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
     connection = apsw.Connection(f"file:{quote(path)}?immutable=1", flags)
     connection.collation_needed(_add_collation)
@@ -107,12 +108,12 @@ def reading(path: str) -> Iterator[Query]:
 
 
 def _add_collation(connection: apsw.Connection, name: str) -> None:
-    """Let SQLite scan a table with an unknown collation. A scan compares no values."""
+    """Register a placeholder for an unknown collation. A table scan never calls it."""
     connection.create_collation(name, lambda left, right: (left > right) - (left < right))
 
 
 def through(connection: Connection) -> Query:
-    """Return a query function that sees what ``connection`` sees, including uncommitted rows."""
+    """Run a query for a dump, without adapters or converters. It sees uncommitted rows."""
 
     def query(sql: str, parameters: Row) -> Iterator[Row]:
         own = tuple(map(Verbatim, parameters))  # the program's adapters must not change them
@@ -139,9 +140,9 @@ def in_transaction(dump: Iterable[str]) -> Iterator[str]:
 def statements(query: Query, names: Sequence[str] = (), *, whole: bool = False) -> Iterator[str]:
     """Yield the statements that recreate a database, each with its semicolon.
 
-    ``names`` restricts the dump to some objects; each is a name or else a LIKE pattern. With
-    ``whole``, tables come with their indexes and triggers, and a name that matches nothing raises
-    ProgrammingError.
+    ``names`` restricts the dump to some objects; each is a name or else a LIKE pattern. If
+    ``with_dependents`` is set, tables come with their indexes and triggers, and a name that matches
+    nothing raises ProgrammingError.
     """
     schema = [_Object._make(row) for row in query(_OBJECTS, ())]
     chosen = _chosen(query, schema, names, whole=whole) if names else schema
@@ -186,7 +187,7 @@ def _chosen(
 
 
 def _terminated(sql: str) -> str:
-    """Append a semicolon. SQLite stores a comment at the end of a view or an index."""
+    """Append a semicolon. The stored SQL of a view or an index may end in a comment."""
     *_, last = (token.group() for token in sqltext.TOKEN.finditer(sql))
     if last.startswith("--"):
         return f"{sql}\n;"
@@ -247,7 +248,7 @@ def _layout(query: Query, name: str, *, is_virtual: bool = False) -> _Layout:
 
 
 def _inserts(query: Query, layout: _Layout) -> Iterator[str]:
-    """Yield a table's rows. Rowids appear from the first that SQLite would not choose itself."""
+    """Yield INSERTs for a table's rows, with explicit rowids from the first gap in the rowids on."""
     rows = _scan(query, layout)
     if not layout.has_hidden_rowid:
         yield from _batches(
@@ -269,9 +270,10 @@ def _inserts(query: Query, layout: _Layout) -> Iterator[str]:
 
 
 def _scan(query: Query, layout: _Layout) -> Iterator[Row]:
-    """Yield all rows, each behind its rowid if that can be read.
+    """Yield all rows of a table, each preceded by its rowid if that can be read.
 
-    Inside a transaction, a server limits the size of a result. The scan then goes page by page.
+    Inside a transaction, the server limits the size of a result. If that limit is hit, the scan
+    continues page by page.
     """
     limit, count, last = -1, 0, None
     while True:
@@ -361,7 +363,7 @@ class _VirtualTable:
             self.can_be_refilled = False
             self.shadows = self._declared_shadows()
             return
-        if self._module == "fts3":  # it creates this one on demand
+        if self._module == "fts3":  # FTS3 creates its _stat table on demand
             self.shadows |= self._declared_shadows() & {f"{entry.name}_stat"}
         self.can_be_refilled = self._option("content") is None or self._index_follows_content()
 
@@ -381,7 +383,7 @@ class _VirtualTable:
         yield "PRAGMA writable_schema=RESET;"
 
     def _refill(self) -> Iterator[str]:
-        if not self.shadows:  # it only presents another table, as fts5vocab does
+        if not self.shadows:  # a view of another table's data, such as fts5vocab
             return
         name = self._entry.name
         if self._module == "fts5":

@@ -1,9 +1,10 @@
-"""The exceptions that PEP 249 asks of a driver, with SQLite's codes in fields.
+"""The exception classes of PEP 249, which carry SQLite's result codes.
 
-They are no part of the tree in ``dqlite_py.errors``: their names, and what derives from what, are
-PEP 249's. Each is also that of sqlite3 with its name, so that ``except sqlite3.IntegrityError``
-catches ours. Two questions that PEP 249 does not ask have a class each: was the transaction
-certainly undone (``TransactionLost``), or can nobody tell (``OutcomeUnknown``)?
+They are separate from the server's errors in ``dqlite_py.errors``, because PEP 249 fixes their
+names and hierarchy. Each also derives from the ``sqlite3`` class of the same name, so ``except
+sqlite3.IntegrityError`` catches the driver's error. Two classes go beyond PEP 249:
+``TransactionLost`` (the transaction certainly had no effect) and ``OutcomeUnknown`` (it may have
+been committed).
 """
 
 from __future__ import annotations
@@ -14,36 +15,34 @@ from typing import Final
 
 from dqlite_py.pb import sql_pb2
 
-# Primary result codes, as Python's sqlite3 sorts them. Source: sqlite.org/rescode.html.
+# Primary result codes by exception class, as in Python's sqlite3. See sqlite.org/rescode.html.
 INTERNAL = (2, 12)
 OPERATIONAL = (1, 3, 4, 5, 6, 7, 8, 9, 10, 13, 14, 15, 16, 17, 23)
 DATA = (18,)
 INTEGRITY = (19, 20)
 PROGRAMMING = (21, 25)
 
-CLOSED = "Cannot operate on a closed database."  # sqlite3's words, which programs look for
+CLOSED = "Cannot operate on a closed database."  # sqlite3's text, which programs match
 TOO_BIG = (18, "SQLITE_TOOBIG")
 _TOO_LARGE = re.compile(r"message larger than max \((\d+) vs\. (\d+)\)")
 BUSY = (5, "SQLITE_BUSY")
 BUSY_SNAPSHOT = 517
 INTERRUPT = (9, "SQLITE_INTERRUPT")
-INTERRUPTED = (
-    "interrupted"  # and nothing more: servers say why when they end a statement themselves
-)
-# The server has ended the transaction: others waited for too long, or its leader is gone.
+INTERRUPTED = "interrupted"  # a server that stops a statement by itself appends the reason
+# The server has rolled the transaction back: it blocked other writers too long, or lost its leader.
 ABORT_ROLLBACK = 516
 
 
 class Warning(sqlite3.Warning):  # noqa: A001 - PEP 249's name
-    """Never raised; PEP 249 asks for it."""
+    """The warning class that PEP 249 requires. The driver never raises it."""
 
 
 class Error(sqlite3.Error):
-    """Root of what the driver raises.
+    """The base class of all errors that the driver raises.
 
-    ``sqlite_errorcode`` and ``sqlite_errorname`` are SQLite's extended result code and its name,
-    None if the error is not SQLite's. ``sqlite_offset`` says where in the statement's text the
-    error is, in characters, -1 if SQLite does not say.
+    ``sqlite_errorcode`` and ``sqlite_errorname`` are SQLite's extended result code and its name, or
+    None if the error did not come from SQLite. ``sqlite_offset`` is the character offset of the
+    error in the statement, or -1 if unknown.
     """
 
     sqlite_errorcode: int | None  # type: ignore[assignment]
@@ -59,54 +58,55 @@ class Error(sqlite3.Error):
 
 
 class InterfaceError(Error, sqlite3.InterfaceError):
-    """The driver was used in a way that has no meaning, such as with a URL that is none."""
+    """The driver was misused or misconfigured, for example with an invalid URL or setting."""
 
 
 class DatabaseError(Error, sqlite3.DatabaseError):
-    """Root of what went wrong with the database."""
+    """The base class of errors that concern the database rather than the driver's interface."""
 
 
 class DataError(DatabaseError, sqlite3.DataError):
-    """A value does not fit into what SQLite can hold."""
+    """A value, statement or result is too large or cannot be represented in SQLite."""
 
 
 class IntegerTooLarge(DataError, OverflowError):
-    """An integer has more than 64 bits; sqlite3 raises OverflowError."""
+    """An integer does not fit into 64 bits. As in ``sqlite3``, this is also an OverflowError."""
 
 
 class OperationalError(DatabaseError, sqlite3.OperationalError):
-    """The database could not do it: no such table, no leader, no time left, no permission."""
+    """The operation failed, for example for a missing table, leader or permission, or a timeout."""
 
 
 class IntegrityError(DatabaseError, sqlite3.IntegrityError):
-    """A constraint would be broken."""
+    """A statement would violate a constraint."""
 
 
 class InternalError(DatabaseError, sqlite3.InternalError):
-    """The server contradicts itself."""
+    """The server encountered an internal error."""
 
 
 class ProgrammingError(DatabaseError, sqlite3.ProgrammingError):
-    """The caller's mistake: wrong number of parameters, a closed cursor."""
+    """The program made a mistake, such as a wrong number of parameters or use of a closed cursor."""
 
 
 class NotSupportedError(DatabaseError, sqlite3.NotSupportedError):
-    """The server does not do this."""
+    """The driver or the server does not support the requested feature."""
 
 
 class TransactionLost(OperationalError):
-    """The transaction has certainly had no effect, and was not at fault: run it again.
+    """The transaction was aborted and certainly had no effect. Roll back and retry it.
 
-    Raised when its leader or its time went, or when others have changed what it had read.
+    This happens after a leader change or a timeout, or if another writer has changed data that the
+    transaction had read.
     """
 
 
 class OutcomeUnknown(OperationalError):
-    """What was asked for may have happened, may still happen, or may not: only a look can tell."""
+    """A write may or may not have taken effect, and may still do so. Read the data to find out."""
 
 
 def too_large(text: str) -> DataError | None:
-    """Return the exception for a request too large for gRPC, None for another failure."""
+    """Return a DataError if ``text`` is gRPC's message for an oversized request, else None."""
     sizes = _TOO_LARGE.search(text)
     if sizes is None:
         return None
@@ -118,7 +118,7 @@ def too_large(text: str) -> DataError | None:
 
 
 def from_statement(error: sql_pb2.StatementError) -> DatabaseError:
-    """Return the exception for a statement that SQLite refused."""
+    """Return the PEP 249 exception for an SQLite error that a server has reported."""
     primary = error.code & 0xFF
     kinds: tuple[tuple[tuple[int, ...], type[DatabaseError]], ...] = (
         (OPERATIONAL, OperationalError),
@@ -135,7 +135,7 @@ def from_statement(error: sql_pb2.StatementError) -> DatabaseError:
 
 CREATING: Final = "create=true makes it, or --create of dqlite-py sql"
 NAMING: Final = ": connect with user and password"
-# What servers say that find no majority, or of whom too much is asked.
+# The messages of servers that have no quorum or are overloaded.
 TIMED_OUT: Final = "etcdserver: request timed out"
 NO_LEADER: Final = "etcdserver: no leader"
 PERMISSION_DENIED: Final = "etcdserver: permission denied"
@@ -143,22 +143,22 @@ LOOKING: Final = ": `dqlite-py status --cluster` says what is wrong"
 
 
 def no_database(name: str) -> OperationalError:
-    """Return the exception for a database that a cluster does not have."""
+    """Return the exception for a database that does not exist."""
     return OperationalError(f"no such database: {name!r}; {CREATING}")
 
 
 def is_of_no_database(error: Error) -> bool:
-    """Tell whether it is such an exception."""
+    """Return whether ``error`` reports that the database does not exist."""
     return str(error).startswith("no such database: ")
 
 
 def is_denied(error: Error) -> bool:
-    """Return whether the user lacks the right to a call, or to the rows of a statement."""
+    """Return whether ``error`` reports that the user lacks permission for a call or its rows."""
     return str(error) == PERMISSION_DENIED or error.sqlite_errorname == "SQLITE_AUTH"
 
 
 def locked(reason: str) -> OperationalError:
-    """Return the exception for a transaction that could not begin in time."""
+    """Return the SQLITE_BUSY exception for a transaction that could not begin in time."""
     return OperationalError(
         f"database is locked: another transaction goes on, or most servers do not answer; {reason}",
         *BUSY,
@@ -166,12 +166,12 @@ def locked(reason: str) -> OperationalError:
 
 
 def interrupted() -> OperationalError:
-    """Return the exception for a statement that ``Connection.interrupt`` has ended."""
+    """Return the exception for a statement that ``Connection.interrupt`` has stopped."""
     return OperationalError(INTERRUPTED, *INTERRUPT)
 
 
 def changed_meanwhile() -> TransactionLost:
-    """Return the exception for a transaction that rests on reads which are no longer true."""
+    """Return the exception for a transaction whose earlier reads are no longer current."""
     return TransactionLost(
         "the database has changed since this transaction read it; run the transaction again",
         BUSY_SNAPSHOT,

@@ -1,4 +1,4 @@
-"""What changes in a database, as it is committed: for caches, search indexes, copies elsewhere."""
+"""Change feeds: streams of committed changes, for caches, search indexes and external copies."""
 
 from __future__ import annotations
 
@@ -21,11 +21,15 @@ Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
 
 class Transaction(NamedTuple):
-    """A committed transaction, or a part of a long one: then there is ``more`` of it to come.
+    """A committed transaction in a change feed. A large one arrives in parts, with ``more`` set.
 
-    Each change is a dictionary: ``op`` is insert, update or delete, with the ``table`` and the row
-    as it was (``old``) and is (``new``); schema, with the ``sql`` and the ``tables`` that it is
-    about; or reread, for a ``table`` of whose changes nothing else can be told.
+    ``more`` is false in the last part. A feed can resume after this part at ``position``. Each item
+    of ``changes`` is a dictionary, whose ``op`` is one of:
+
+    - ``"insert"``, ``"update"`` or ``"delete"``, with the ``table`` and the ``old`` or ``new`` row,
+      or both.
+    - ``"schema"``, with the ``sql`` of the statement and the ``tables`` that it affects.
+    - ``"reread"``, with a ``table`` whose changes cannot be listed. Read that table again.
     """
 
     position: str
@@ -34,12 +38,14 @@ class Transaction(NamedTuple):
 
 
 class AsyncFeed:
-    """An endless iterator of transactions, each once and in order, across server failures.
+    """An endless async iterator of committed transactions, each exactly once and in order.
 
-    ``position`` is behind the last transaction returned; another feed can resume there. A
-    cancelled or interrupted call may be repeated without skipping or repeating a transaction.
-    OperationalError closes the feed: no server with a quorum responded in time, or the changes
-    behind ``position`` are no longer retained.
+    The feed fails over between servers. ``position`` lies after the last transaction returned, and
+    another feed can resume there. A cancelled or interrupted call may be retried without skipping
+    or repeating a transaction.
+
+    OperationalError closes the feed. It means that no server with a quorum responded in time, or
+    that the changes after ``position`` are no longer retained.
     """
 
     def __init__(
@@ -56,7 +62,7 @@ class AsyncFeed:
         self._stream: Stream | None = None
         # The latest response. It is consumed once ``position`` equals its position.
         self._response: Any = None
-        self._is_in_sync = False  # whether the stream continues right behind that response
+        self._is_in_sync = False  # whether the stream continues right after that response
         self._receiver: asyncio.Task[None] | None = None
 
     async def open(self) -> Self:
@@ -83,7 +89,10 @@ class AsyncFeed:
             await asyncio.wait([receiver])
 
     async def peek(self) -> Transaction:
-        """(for ``Feed``) Return the next transaction without advancing ``position`` past it."""
+        """Return the next transaction without advancing ``position``.
+
+        The blocking ``Feed`` uses this.
+        """
         return await self._peek(self._receive)
 
     async def _peek(self, receive: Callable[[], Awaitable[None]]) -> Transaction:
@@ -168,7 +177,7 @@ def _retrieve_exception(receiver: asyncio.Task[None]) -> None:
 
 
 class Feed:
-    """The same for programs without an event loop: the next transaction is waited for."""
+    """A blocking iterator of committed transactions. It gives the guarantees of ``AsyncFeed``."""
 
     def __init__(self, feed: AsyncFeed, run: Run) -> None:
         self._feed = feed
@@ -177,11 +186,11 @@ class Feed:
 
     @property
     def position(self) -> str:
-        """Where another feed goes on."""
+        """The position after the last transaction returned. Pass it as ``since`` to resume there."""
         return self._feed.position
 
     def close(self) -> None:
-        """End it; another one may go on at its position."""
+        """Close the feed and its connections. Another feed can resume at its position."""
         self._run(self._feed.close())
 
     def __iter__(self) -> Iterator[Transaction]:

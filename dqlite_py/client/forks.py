@@ -1,4 +1,4 @@
-"""What a fork leaves behind: calls and connections stay the parent's, the child makes its own."""
+"""Fork safety: calls and sockets stay with the parent process, and the child opens its own."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ from dqlite_py.client.wire import CallFailed
 
 
 class LeftBehind(CallFailed):
-    """A call that goes on in the process that this one was forked from."""
+    """The error for a call that was started before a fork and belongs to the parent process."""
 
     def __init__(self) -> None:
         super().__init__("CANCELLED", "it stayed with the process that this one was forked from")
 
 
 class Owner(Protocol):
-    """Something that two processes must not share."""
+    """An object with resources that a parent process and its forked child must not share."""
 
     def leave_behind(self) -> None:
-        """(in a process just forked) Let go of what is the parent's, without a word to anybody."""
+        """In a forked child, drop the resources that belong to the parent, without any I/O on them."""
 
 
 _owners: WeakSet[Owner] = WeakSet()
 
 
 def watch(owner: Owner) -> None:
-    """Tell ``owner`` when it finds itself in a forked process."""
+    """Call ``listener.leave_behind`` in the child after every fork. The reference is weak."""
     _owners.add(owner)
 
 
 def keep(parents: object) -> None:
-    """Let nobody ever collect what is the parent's, not even when Python exits.
+    """Prevent an object inherited from the parent from ever being collected, even at exit.
 
-    Destructors would reach into event loops and databases that both processes have open.
+    Its destructors would act on event loops and databases that both processes have open.
     """
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(parents))
 

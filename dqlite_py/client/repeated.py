@@ -1,7 +1,7 @@
-"""Queries that a program asks again and again, as those of an ORM: what is the same is kept.
+"""The fast path for repeated queries, such as an ORM's: the request and the columns are cached.
 
-Between two processes that take turns little of the code is in the processor's caches, so each step
-that a repeated query leaves out counts several times.
+When client and server alternate on a CPU, little of the driver's code stays in the CPU caches, so
+every step that a repeated query skips saves several times its nominal cost.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from dqlite_py.pb import sql_pb2
 
 
 class Repeated:
-    """A query outside of a transaction that has had a short answer, with all but its parameters."""
+    """The cached request and columns of a query that ran outside a transaction with a short result."""
 
     __slots__ = ("_connection", "_description", "_head", "_level", "_request")
 
     def __init__(self, request: sql_pb2.QueryRequest) -> None:
-        """``request`` is this object's from now on."""
+        """Take ownership of ``request``, and remove its parameters."""
         request.statement.ClearField("parameters")
         self._request = request
-        self._level: Consistency | None = None  # that the request asks for
-        self._connection: sql_pb2.Connection | None = None  # that it tells of
-        self._head = b""  # with which answers begin: their columns
-        self._description: Description = ()  # that comes of these
+        self._level: Consistency | None = None  # the consistency in the request
+        self._connection: sql_pb2.Connection | None = None  # the connection state in the request
+        self._head = b""  # the encoded columns with which responses begin
+        self._description: Description = ()  # decoded from those columns
 
     def asked(
         self,
@@ -36,7 +36,7 @@ class Repeated:
         wanted: Consistency,
         connection: sql_pb2.Connection | None,
     ) -> bytes:
-        """Return the request with these parameters."""
+        """Return the serialized request with these parameters, consistency and connection state."""
         request = self._request
         if wanted is not self._level:
             self._level = wanted
@@ -53,10 +53,10 @@ class Repeated:
             put_parameters(parameters.add(), values, names)
             return request.SerializeToString()
         finally:
-            del parameters[:]  # they may be large
+            del parameters[:]  # parameters may be large
 
     def rows(self, data: bytes, answer: sql_pb2.QueryResponse) -> Rows:
-        """Return the rows of an answer, which came as ``data``."""
+        """Return the rows of a response. ``data`` is its encoding, used to detect changed columns."""
         columns = answer.columns
         if len(columns) != len(self._description) or not data.startswith(self._head):
             self._description = Rows(columns).description or ()

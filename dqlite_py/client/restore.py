@@ -54,7 +54,7 @@ def consistent_copy(source: Source) -> Iterator[str]:
 
 
 def _copy_connection(source: sqlite3.Connection, copy: str) -> None:
-    if source.in_transaction:  # its backup() would wait for the end of that
+    if source.in_transaction:  # its backup() would wait for the transaction to end
         raise exceptions.ProgrammingError("the source has a transaction open: commit it before")
     deadline_s = time.monotonic() + LOCKED_S
 
@@ -90,7 +90,7 @@ def _copy_file(path: str, copy: str) -> None:
 
 
 def _copy_whole_pages(source: sqlite3.Connection, path: str, copy: str) -> None:
-    """Copy a file unless it ends inside a page, which SQLite would fill up with zeros."""
+    """Copy a database file, but refuse one that ends inside a page, which SQLite would zero-fill."""
     source.execute("PRAGMA schema_version").fetchall()  # recovers the file without loading a schema
     _copy_connection(source, copy)
     ((page_size,),) = source.execute("PRAGMA page_size")
@@ -130,7 +130,7 @@ async def upload(
 
 
 class _Attempts:
-    """The attempts at one restore."""
+    """The upload of one file for a restore, with the state that its retries share."""
 
     def __init__(
         self, servers: Servers, begin: Request.Begin, path: str, progress: Callable[[int], Any]
@@ -145,7 +145,7 @@ class _Attempts:
         self.may_have_committed = False
 
     async def run(self) -> int:
-        """Upload and commit the file. Raises CallFailed, or the driver's error for a refusal."""
+        """Upload and commit the file once. Raises CallFailed, or a DatabaseError from the server."""
         stream = await self._servers.reach(self._open, Effect.NONE)
         try:
             sha256 = await self._send_file(stream)
@@ -166,7 +166,8 @@ class _Attempts:
         except BaseException as error:
             stream.cancel()
             if isinstance(error, CallFailed) and error.code == "UNIMPLEMENTED":
-                raise CallFailed("UNAVAILABLE", _TOO_OLD, lasting=True) from None  # try the others
+                # Try the other servers.
+                raise CallFailed("UNAVAILABLE", _TOO_OLD, lasting=True) from None
             raise
         return stream
 
@@ -196,7 +197,7 @@ class _Attempts:
 
 
 async def _receive(stream: Stream) -> Any:
-    """Return the next response. Raises CallFailed, or the driver's error for a refusal."""
+    """Return the next response. Raises CallFailed, or a DatabaseError that the server reports."""
     response = await stream.receive()
     if response is None:
         raise CallFailed("UNAVAILABLE", "the server ended the stream")

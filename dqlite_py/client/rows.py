@@ -1,4 +1,4 @@
-"""The rows of one statement: here already, or still on their way."""
+"""Result sets: the rows of one statement, either buffered or still streaming from a server."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ INSERTS = {"INSERT", "REPLACE"}
 CHANGES = INSERTS | {"UPDATE", "DELETE"}
 
 
-# PEP 249's: of each column its name, and its declared type where there is one.
+# PEP 249's description: the name of each column, and its declared type if it has one.
 Description = tuple[tuple[str, str | None, None, None, None, None, None], ...]
 
 
 class Rows:
-    """What a statement answered, its rows taken in order, each once.
+    """The result of one statement. Its rows are fetched in order, each once.
 
-    ``description`` is None if it has no columns.
+    ``description`` is None if the statement returns no columns.
     """
 
     __slots__ = ("_failure", "_here", "_stream", "changed", "description", "last_insert_rowid")
@@ -52,17 +52,17 @@ class Rows:
 
     @classmethod
     def found(cls, description: Description, rows: Iterable[tuple[Any, ...]]) -> Rows:
-        """Return rows that came by no wire."""
+        """Return a result set for rows that are already in memory."""
         self = cls()
         self.description = description or None
         self._here = deque(rows)
         return self
 
     async def take(self, count: int | None = None) -> list[tuple[Any, ...]]:
-        """Return the next ``count`` rows, or all; fewer if there are no more.
+        """Return the next ``count`` rows, or all if it is None; fewer if the result ends.
 
-        Raises OperationalError if the way to the server broke, or what fits the statement's error:
-        rows taken before are void then.
+        Raises OperationalError if the stream breaks, or the statement's own error. The rows that
+        were fetched before are then invalid.
         """
         if count is not None and count < 0:  # as in sqlite3's fetchmany()
             count = None
@@ -75,7 +75,7 @@ class Rows:
         return [here.popleft() for _ in range(count)]
 
     async def arrive(self, count: int | None = None) -> None:
-        """Wait until ``count`` rows, or all, are here. Raises as ``take`` does."""
+        """Wait until ``count`` rows, or all, are buffered. Raises the same errors as ``fetch``."""
         if self._failure:
             raise OperationalError(self._failure)
         while self._stream is not None and (count is None or len(self._here) < count):
@@ -87,11 +87,11 @@ class Rows:
                 raise
 
     def take_here(self) -> tuple[Any, ...] | None:
-        """Return the next row if it has arrived already."""
+        """Return the next row if it is already buffered, else None."""
         return self._here.popleft() if self._here else None
 
     def rest_here(self) -> list[tuple[Any, ...]] | None:
-        """Return all rows that are left if they have arrived already."""
+        """Return all remaining rows if the stream has ended successfully, else None."""
         if self._stream is not None or self._failure:
             return None
         rest = list(self._here)
@@ -99,7 +99,7 @@ class Rows:
         return rest
 
     def close(self) -> None:
-        """Forget the rows, and tell the server that no more are wanted."""
+        """Discard the buffered rows and cancel the stream."""
         self._here.clear()
         if self._stream is not None:
             self._stream.cancel()
@@ -124,11 +124,11 @@ class Rows:
             self._here.extend(from_rows(response))
 
 
-NO_ROWS = Rows()  # those of every cursor that has run nothing yet
+NO_ROWS = Rows()  # shared by all cursors that have not run a statement
 
 
 def of_result(result: sql_pb2.Result, verb: str) -> Rows:
-    """Return the rows of a statement that ran on the leader, and what it changed."""
+    """Return the result set of a statement that ran on the leader, with its change counters."""
     return Rows(
         result.columns,
         from_rows(result),
@@ -138,25 +138,29 @@ def of_result(result: sql_pb2.Result, verb: str) -> Rows:
 
 
 class Row(tuple[Any, ...]):
-    """For ``connection.row_factory``: a tuple that ``row["name"]`` and ``dict(row)`` work on."""
+    """A tuple whose values can also be accessed by column name, like ``sqlite3.Row``.
+
+    Assign this class to ``connection.row_factory``. Names are case-insensitive, and ``dict(row)``
+    works.
+    """
 
     _description: tuple[tuple[Any, ...], ...]
-    _places: dict[str, int] | None = None  # of the columns by name, after the first lookup
+    _places: dict[str, int] | None = None  # built at the first lookup by name
 
     def __new__(cls, cursor: Any, values: tuple[Any, ...]) -> Self:
-        """Return a row of what ``cursor`` describes."""
+        """Create a row with the column names of ``cursor.description``."""
         row = super().__new__(cls, values)
         row._description = cursor.description
         return row
 
     def keys(self) -> list[str]:
-        """Return the columns' names."""
+        """Return the names of the columns."""
         return [column[0] for column in self._description]
 
     def __getitem__(self, key: Any) -> Any:
         if not isinstance(key, str):
             return super().__getitem__(key)
-        if self._places is None:  # names in SQL have no case; the first of equal ones counts
+        if self._places is None:  # names ignore case; the first duplicate wins
             self._places = {
                 column[0].lower(): place
                 for place, column in reversed(list(enumerate(self._description)))

@@ -1,8 +1,8 @@
-"""Runs scripts with few requests, and with the results of running each statement by itself.
+"""Execution of SQL scripts in few requests, with the same results as one request per statement.
 
 Consecutive statements that change rows share a request, and consecutive INSERT statements are
-merged into one. If such a shortcut fails, it is undone and the statements run without it, so the
-caller sees the error of the statement at fault.
+merged into one. If such an optimization fails, it is undone and the statements run without it, so
+the caller sees the error of the statement at fault.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _FOREIGN_KEYS = """SELECT foreign_keys,
 
 
 class Script:
-    """One script, on a session with autocommit."""
+    """The runner of one script, on a session that is in autocommit mode."""
 
     def __init__(self, session: Session, max_characters: int) -> None:
         """``max_characters`` limits the SQL in one request."""
@@ -42,7 +42,7 @@ class Script:
         self._declares_foreign_key = self._declares_deferred = False
 
     async def run(self, script: str) -> None:
-        """Run the statements; see ``Session.execute_script`` for what forms a transaction."""
+        """Run the statements. ``execute_script`` describes which of them share a transaction."""
         parts = [(verb, sql) for sql in sqltext.split(script) if (verb := sqltext.verb(sql))]
         definitions = " ".join(sql for verb, sql in parts if verb in {"CREATE", "ALTER"}).lower()
         self._declares_foreign_key = "references" in definitions or "rename" in definitions
@@ -54,7 +54,7 @@ class Script:
             await (self._in_order if sets_connection else self._atomically)(list(group))
 
     async def _atomically(self, parts: Sequence[tuple[str, str]]) -> None:
-        """Run all statements or none; in one request if they fit."""
+        """Run the statements in one transaction, and in one request if they fit."""
         session, texts = self._session, [sql for _, sql in parts]
         session.kept.check_writes()
         if sum(map(len, texts)) >= self._max_characters:
@@ -132,7 +132,7 @@ class Script:
         return may_merge, not (is_deferred or self._declares_deferred)
 
     async def _try_at_once(self, texts: Sequence[str]) -> bool:
-        """Commit statements together; return False if SQLite refused one, which undoes all."""
+        """Commit statements in one request. Return False if one fails, which undoes all of them."""
         try:
             await self._session.execute_at_once(texts)
         except Error as error:
@@ -142,7 +142,7 @@ class Script:
         return True
 
     async def _try_in_savepoint(self, texts: Sequence[str]) -> bool:
-        """Run statements in the open transaction; undo them and return False if one is refused."""
+        """Run statements in the open transaction. If one fails, undo them all and return False."""
         before = self._session.kept.snapshot()
         try:
             await self._in_batches([f"SAVEPOINT {_SAVEPOINT}", *texts, f"RELEASE {_SAVEPOINT}"])
@@ -170,6 +170,6 @@ def _sets_connection(part: tuple[str, str]) -> bool:
 
 
 def _is_refusal(error: Error) -> bool:
-    """Return whether SQLite refused a statement, other than at the program's own request."""
+    """Return whether SQLite failed a statement, other than by an interrupt or a lost transaction."""
     is_sqlites = error.sqlite_errorcode is not None and not isinstance(error, TransactionLost)
     return is_sqlites and str(error) != INTERRUPTED

@@ -1,7 +1,8 @@
-"""Any member answers any request, so the one that answered last is asked until it fails.
+"""Failover, retries and authentication for the driver's calls.
 
-What is tried again, and where, is decided here. A call that may have happened is repeated only if
-that changes nothing: because it reads, or because the servers know it by its idempotency key.
+Any member can serve any request, so the driver stays with one server until it fails. A call that
+may have been executed is retried only if that is safe: because it is idempotent, or because the
+servers recognize it by its idempotency key.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ T = TypeVar("T")
 Call = Callable[[Wire, Metadata, float], Awaitable[T]]
 
 PAUSE_FIRST_S, PAUSE_MAX_S = 0.02, 0.5
-# The server, or the way to it, may be the reason: another one, or a later moment, may do better.
+# gRPC codes that may be caused by one server or the network, so that a retry can succeed.
 PASSING = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED"}
-# Texts of etcd's, which its own clients compare too.
+# etcd's error messages, which its own clients also compare as strings.
 NOT_DONE = {"etcdserver: no leader", "etcdserver: too many requests"}
 NO_DATABASE = "dqlite: no such database"
 NO_LOGINS = "etcdserver: authentication is not enabled"
@@ -46,7 +47,7 @@ def _no_refusal(_response: object) -> str:
 
 
 class Effect(Enum):
-    """What happens if a call happens twice."""
+    """Whether a call is safe to retry when it may already have been executed."""
 
     NONE = "it reads"
     KEYED = "it takes effect once, under its key"
@@ -54,7 +55,9 @@ class Effect(Enum):
 
 
 class Servers:
-    """The servers of one cluster, connected to when they are needed."""
+    """A client for the servers of one cluster, which connects lazily and retries on the next
+    server.
+    """
 
     def __init__(self, settings: Settings, dial: Callable[[str], Wire]) -> None:
         self._settings = settings
@@ -62,20 +65,20 @@ class Servers:
         self._addresses = list(settings.addresses)
         self._dial = dial
         self._login = (settings.user, settings.password) if settings.user else None
-        self._metadata: Metadata = ()  # the token, once there is one
+        self._metadata: Metadata = ()  # holds the auth token after the login
         self._wires: dict[str, Wire] = {}
         self._closed = False
         self.interruptions = 0
-        self.asking_since_s: float | None = None  # monotonic; None while no call is under way
-        self.failure = ""  # why that call is tried again
+        self.asking_since_s: float | None = None  # monotonic; None if no call is in flight
+        self.failure = ""  # why the current call is being retried
         forks.watch(self)
 
     def beside(self) -> Servers:
-        """(any thread) Return the same servers, on connections of their own."""
+        """Return a client for the same servers with connections of its own. Thread-safe."""
         return Servers(self._settings, self._dial)
 
     def interrupt(self) -> None:
-        """(any thread) End what only reads, and the search for a server that answers."""
+        """Cancel the reads in flight, and stop the retries of any call. Thread-safe."""
         self.interruptions += 1
         for wire in list(self._wires.values()):
             wire.interrupt()
@@ -85,7 +88,7 @@ class Servers:
         self._addresses = [*self._addresses[1:], self._addresses[0]]
 
     def leave_behind(self) -> None:
-        """(in a process just forked) Connect anew when a server is asked next."""
+        """In a forked child, drop the parent's transports, so that the next call reconnects."""
         self._wires = {}
 
     async def ask(
@@ -95,16 +98,16 @@ class Servers:
         effect: Effect,
         refusal: Callable[[Any], str] = _no_refusal,
     ) -> Any:
-        """Return the response of the first server that gives one.
+        """Send a unary request, with failover, and return the first response.
 
-        ``refusal`` returns the reason if a response says that the call had no effect. Raises
-        OutcomeUnknown if no server answered in time and the call may have had an effect, or if one
-        refused and an earlier attempt may still be on its way to a state in which it succeeds;
-        otherwise the exception that fits the failure.
+        ``refusal`` returns the reason if a response shows that the call had no effect. Raises
+        OutcomeUnknown if the call may have had an effect and no server responded in time, or if a
+        server refused it while an earlier attempt may still succeed. Other failures raise the
+        matching PEP 249 exception.
         """
 
         async def once(wire: Wire, metadata: Metadata, left_s: float) -> Any:
-            # There is time to find a server; its statements take as long as they take.
+            # The timeout limits the search for a server, not the run time of statements.
             timeout_s = None if method in STATEMENTS else left_s
             return await wire.ask(method, request, metadata, timeout_s)
 
@@ -113,9 +116,10 @@ class Servers:
         return await self.reach(once, effect, refusal, database)
 
     async def again(self, method: Method, request: bytes) -> bytes | None:
-        """Ask the server that answered last for the like of what it answered, which only reads.
+        """Send an encoded read to the current server on the fast path, without retries.
 
-        Returns None if ``ask`` has to see to it, otherwise raises as that does.
+        Return the encoded response, or None if the caller must fall back to ``call_unary``. Raises
+        InternalError for an internal server error, and OperationalError if interrupted.
         """
         wire = self._wires.get(self._addresses[0])
         if wire is None or (self._login is not None and not self._metadata):
@@ -143,9 +147,11 @@ class Servers:
         refusal: Callable[[T], str] = _no_refusal,
         database: str = "",
     ) -> T:
-        """Run ``call`` on one server after the other until one succeeds, within the time there is.
+        """Run ``call`` on one server after another, with backoff, until it succeeds or time runs
+        out.
 
-        ``database`` is the one that it is about, if not the connection's. Raises as ``ask`` does.
+        ``database`` is the name for error messages, if it differs from the connection's. Raises the
+        same errors as ``call_unary``.
         """
         self.asking_since_s, self.failure = time.monotonic(), ""
         try:
@@ -160,7 +166,7 @@ class Servers:
         deadline_s = time.monotonic() + self._timeout_s
         pause_s, tried = PAUSE_FIRST_S, 0
         maybe_done = logged_in_again = False
-        unfit: set[str] = set()  # servers that waiting does not bring any nearer
+        unfit: set[str] = set()  # servers with a permanent failure
         while True:
             try:
                 wire = self._wires.get(self._addresses[0]) or self._connect()
@@ -199,7 +205,7 @@ class Servers:
                 pause_s = min(pause_s * 2, PAUSE_MAX_S)
 
     async def close(self) -> None:
-        """Close all connections; calls under way are cancelled, and not tried again."""
+        """Close all connections. Calls in flight are cancelled and not retried."""
         self._closed = True
         while self._wires:
             await self._wires.popitem()[1].close()
@@ -222,7 +228,7 @@ class Servers:
 
 
 def _exception(failure: CallFailed, maybe_done: bool, database: str) -> exceptions.Error:
-    """Return what the caller is told of a call that is not tried again."""
+    """Return the PEP 249 exception for a failed call that will not be retried."""
     if maybe_done:
         return exceptions.OutcomeUnknown(
             f"it is not known whether this took effect: {failure.detail or failure.code}"

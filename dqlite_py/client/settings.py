@@ -1,4 +1,4 @@
-"""What a connection is told: by its URL, by keyword arguments, the latter winning."""
+"""Connection settings, parsed from the URL and from keyword arguments, which take precedence."""
 
 from __future__ import annotations
 
@@ -15,29 +15,30 @@ from dqlite_py.records import dataclass
 
 DEFAULT_PORT = 2379
 ISOLATION_LEVELS = ("DEFERRED", "SERIALIZABLE", "IMMEDIATE")
-# sqlite3's other names: a transaction begins with a write there, and is alone here from then on.
+# sqlite3's other level names. With them a write begins the transaction, as with DEFERRED.
 SAME_LEVELS = {"": "DEFERRED", "EXCLUSIVE": "DEFERRED"}
-# Arguments of sqlite3 that need nothing here.
+# Arguments of sqlite3.connect() that are accepted and have no effect.
 NEEDLESS = {"cached_statements", "check_same_thread", "uri"}
-# A new leader takes a while. Programs for sqlite3 mean other writers when they speak of less.
+# The lower bound for sqlite3's `timeout`. Programs choose that for lock waits, but here it must
+# also cover a leader election.
 TIMEOUT_MIN_S = 5.0
 SCHEME = "dqlite"
-# Python's own urlsplit() knows one server only, and newer ones refuse IPv6 behind another name.
+# urlsplit() supports only one host, and newer versions refuse an IPv6 address after another host.
 URL = re.compile(SCHEME + r"://(?P<servers>[^/?]*)(?P<path>[^?]*)(?:\?(?P<query>.*))?")
 
 
 @dataclass(frozen=True, slots=True)
 class Consistency:
-    """Which writes a read must see: all acknowledged before it, unless the caller asks for less."""
+    """The consistency level of a read: linearizable (the default), bounded staleness, or local."""
 
     level: sql_pb2.Consistency.ValueType = sql_pb2.LINEARIZABLE
     max_staleness_ms: int = 0
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Return the meaning of ``linearizable``, ``local`` or ``bounded(SECONDS)``.
+        """Parse ``linearizable``, ``local`` or ``bounded(SECONDS)``.
 
-        Raises InterfaceError for anything else.
+        Raises InterfaceError for any other text.
         """
         if text in {"linearizable", "local"}:
             return cls(sql_pb2.Consistency.Value(text.upper()))
@@ -56,29 +57,30 @@ class Consistency:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Everything about a connection. Paths are of PEM files, empty when not given."""
+    """The settings of a connection. The TLS paths name PEM files, and are empty if not given."""
 
     addresses: tuple[str, ...] = (f"127.0.0.1:{DEFAULT_PORT}",)
     database: str = ""
     consistency: str = "linearizable"
-    # True: each statement is a transaction of its own. False: a write begins one.
+    # True: each statement commits by itself. False: a write begins a transaction.
     autocommit: bool = False
-    # DEFERRED: a transaction begins with its first write, as with sqlite3. SERIALIZABLE: and is
-    # refused if what was read before it has changed. IMMEDIATE: it begins with the first read.
-    # None: each statement is a transaction of its own, unless BEGIN was said.
+    # DEFERRED: a transaction begins with its first write, as in sqlite3. SERIALIZABLE: like
+    # DEFERRED, but the transaction fails if data read before that write has changed. IMMEDIATE: a
+    # read also begins a transaction. None: each statement commits by itself, except after an
+    # explicit BEGIN.
     isolation_level: str | None = "DEFERRED"
-    # Whether foreign keys are enforced, as PRAGMA foreign_keys says later. None: only in databases
-    # that were made by a version which always did so.
+    # Whether foreign keys are enforced; PRAGMA foreign_keys can change this later. None uses the
+    # database's default, which is on if it was created with that option or by the first release.
     foreign_keys: bool | None = None
-    # sqlite3's PARSE_DECLTYPES and PARSE_COLNAMES: by what to find the converters of values.
+    # sqlite3's PARSE_DECLTYPES and PARSE_COLNAMES flags, which select the converters for values.
     detect_types: int = 0
-    # How long to ask one server after the other before giving up.
+    # How long a call keeps retrying on one server after another before it fails.
     timeout_s: float = 30.0
-    # Make the database if there is none of this name.
+    # Create the database if it does not exist.
     create: bool = False
     user: str = ""
     password: str = field(default="", repr=False)
-    tls: bool = False  # implied by each of the next three
+    tls: bool = False  # implied by each of the following three settings
     cafile: str = ""
     certfile: str = ""
     keyfile: str = ""
@@ -92,15 +94,16 @@ class Settings:
 
     @property
     def secure(self) -> bool:
-        """Tell whether the servers are spoken to under TLS."""
+        """Whether connections to the servers use TLS."""
         return bool(self.tls or self.cafile or self.certfile)
 
     @classmethod
     def parse(cls, url: str, **more: Any) -> Self:
-        """Return the settings in ``dqlite://[USER[:PASSWORD]@]HOST[:PORT],.../DATABASE?NAME=VALUE``.
+        """Parse ``dqlite://[USER[:PASSWORD]@]HOST[:PORT],.../DATABASE?NAME=VALUE``.
 
-        ``more`` wins over the URL. Raises InterfaceError if the URL is none, as the path of a file
-        for sqlite3, or names what there is not; TypeError for values of types that sqlite3 refuses.
+        Keyword arguments override the URL. Raises InterfaceError for an invalid URL (such as a file
+        path) or an unknown setting, and TypeError for a value of a type that ``sqlite3`` also
+        refuses.
         """
         url = os.fsdecode(url)
         parts = URL.fullmatch(url)
@@ -128,7 +131,7 @@ class Settings:
         return cls().with_changes(**{**given, **more})
 
     def with_changes(self, **changes: Any) -> Self:
-        """Return the settings with others in place; raise InterfaceError for unknown names."""
+        """Return a copy with some settings replaced. Raises InterfaceError for an unknown name."""
         changes = _translated(changes)
         unknown = changes.keys() - KINDS.keys()
         if unknown:
@@ -139,7 +142,7 @@ class Settings:
 
 
 def _translated(changes: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings that sqlite3's arguments mean, among others."""
+    """Translate the arguments of ``sqlite3.connect`` into settings; other items pass through."""
     changes = {name: value for name, value in changes.items() if name not in NEEDLESS}
     for name in changes.keys() & {"timeout", "timeout_s"}:
         try:
@@ -155,7 +158,7 @@ def _translated(changes: dict[str, Any]) -> dict[str, Any]:
         raise InterfaceError("isolation_level is a str or None")
     if level is not None:
         changes["isolation_level"] = SAME_LEVELS.get(level.upper(), level.upper())
-    if "autocommit" in changes:  # -1 says that isolation_level decides, as it does here
+    if "autocommit" in changes:  # -1 leaves the decision to isolation_level, like False
         changes["autocommit"] = changes["autocommit"] is True
     return changes
 
@@ -164,7 +167,7 @@ KINDS = {one.name: str(one.type) for one in fields(Settings)}
 
 
 def from_text(name: str, text: str) -> str | bool | int | float:
-    """Return the value of a setting that is written in a URL."""
+    """Convert the text of a URL parameter to the type of the setting ``name``."""
     kind = "float" if name == "timeout" else KINDS.get(name)
     if kind in {"bool", "bool | None"}:
         if text.lower() not in {"true", "false", "1", "0", "yes", "no"}:
@@ -181,9 +184,9 @@ def from_text(name: str, text: str) -> str | bool | int | float:
 
 
 def to_addresses(hosts: str) -> tuple[str, ...]:
-    """Return host:port of each of ``hosts``, separated by commas.
+    """Split a comma-separated list of hosts into ``host:port`` addresses.
 
-    A port that only the last one has is that of all, as in ``a,b,c:2379``.
+    If only the last host has a port, as in ``a,b,c:2379``, that port applies to all hosts.
     """
     found = [re.fullmatch(r"(\[[^\]]+\]|[^:\[\]]+)(?::(\d+))?", one) for one in _parts(hosts)]
     if None in found:
@@ -199,9 +202,10 @@ def _parts(hosts: str) -> list[str]:
 
 
 class ByLevel(int):
-    """sqlite3's LEGACY_TRANSACTION_CONTROL, but false, and equal to False.
+    """The value -1 of ``sqlite3.LEGACY_TRANSACTION_CONTROL``, but falsy and equal to False.
 
-    Libraries compare ``autocommit`` with it; programs ask ``if not connection.autocommit``.
+    Libraries compare ``autocommit`` with sqlite3's constant, while programs test ``if not
+    connection.autocommit``. This value satisfies both.
     """
 
     def __eq__(self, other: object) -> bool:

@@ -1,8 +1,8 @@
-"""Classifies statements for the driver.
+"""Classification of statements for the driver.
 
 The first words decide the route: a read goes to the connected member, everything else to the
-leader. A mistake there is harmless, because the server refuses a write in a query. Transaction
-control is parsed completely, because the driver carries it out itself.
+leader. A wrong guess is harmless, because the server refuses a write in a query. Transaction
+control is parsed completely, because the driver executes it itself.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from dqlite_py.sqltext import split as split
 from dqlite_py.sqltext import verb as verb
 from dqlite_py.transaction_control import Control, control_of
 
-# The pragmas that change a database; with the first ones that takes a value. All others ask, or are
-# settings of one connection: the server says which of them it takes.
+# The pragmas that change a database. All other pragmas read a value or configure a connection, and
+# the server decides which of those it accepts.
 PRAGMAS_SETTING = {"USER_VERSION", "APPLICATION_ID", "CHANGE_LOG"}
 PRAGMAS_DOING = {"DEFER_FOREIGN_KEYS", "INCREMENTAL_VACUUM", "OPTIMIZE"}
 
@@ -33,7 +33,7 @@ _UNTIL_PARAMETER = re.compile(
 
 @remembered
 def reads(sql: str) -> bool:
-    """Tell whether the statement only reads; False if in doubt."""
+    """Return whether the statement only reads; False if in doubt."""
     what = verb(sql)
     if what != "PRAGMA":
         return what in READS
@@ -46,7 +46,7 @@ def reads(sql: str) -> bool:
 
 @remembered
 def parameter_names(sql: str) -> tuple[str, ...]:
-    """Return the names of parameters, which stand behind ``:``, ``@`` or ``$``."""
+    """Return the names of a statement's named parameters, without their ``:``, ``@`` or ``$``."""
     return tuple(dict.fromkeys(filter(None, _UNTIL_PARAMETER.findall(sql))))
 
 

@@ -1,8 +1,8 @@
-"""One interactive transaction, and all of it once more when its leader is lost.
+"""The client side of an interactive transaction, and its replay after a leader change.
 
-Until the commit nothing is in the servers' log, so a lost transaction has had no effect. Its client
-keeps what was asked and answered. If all of that, run anew, is answered alike, then the program can
-not tell the second transaction from the first, and goes on in it.
+Nothing reaches the Raft log before the commit, so a lost transaction has had no effect. The client
+records all requests and responses. If a replay of the requests returns the same responses, the
+program cannot distinguish the new transaction from the lost one, and continues in the new one.
 """
 
 from __future__ import annotations
@@ -30,54 +30,55 @@ from dqlite_py.pb import sql_pb2
 
 Request = sql_pb2.TransactRequest
 
-# What is kept to be run anew; a transaction of more is lost with its leader.
+# Limits of the history for a replay. A larger transaction is lost when its leader changes.
 KEPT_MAX, KEPT_MAX_BYTES = 1000, 4 << 20
 BEGIN_SEQUENCE = 1
 MISMATCH = "the server's response belongs to another request"
-# The response of a released leader to a batch, which leaves the transaction open.
+# The response of an older leader to a batch. It leaves the transaction open.
 UNKNOWN_REQUEST = "a transaction begins once, and a request says what it wants"
-# Runs a function with a new idempotency key.
+# A function that calls its argument with a new idempotency key.
 UnderNewKey = Callable[[Callable[[str], Awaitable["Transaction"]]], Awaitable["Transaction"]]
 
 
 class Reads:
-    """What was read before a transaction that is to rest on it."""
+    """The tables that were read before a transaction began, each with the version that was read."""
 
     def __init__(self) -> None:
-        self._versions: dict[str, int] = {}  # by table, the empty name standing for all
+        self._versions: dict[str, int] = {}  # by table; the empty name stands for all tables
 
     def add(self, answer: sql_pb2.QueryResponse) -> None:
-        """Remember what an answer rests on; older servers do not say, so that is everything."""
+        """Record the tables that a query has read. Older servers name none, which counts as all."""
         names = answer.tables.names if answer.HasField("tables") else ("",)
         for name in names:
             self._versions.setdefault(name, answer.version)
 
     def messages(self) -> list[sql_pb2.Read]:
-        """Return it for the server, which knows when each table was written."""
+        """Encode the reads for the leader, which knows when each table was last written."""
         return [
             sql_pb2.Read(version=version, tables=[name] if name else ())
             for name, version in self._versions.items()
         ]
 
     def hold_at(self, version: int) -> bool:
-        """Tell whether nothing at all can have been written since the first of them."""
+        """Return whether all reads saw ``version``, so that nothing can have been written since."""
         return all(version == read for read in self._versions.values())
 
 
 class Transaction:
-    """A Transact call, with one request in flight at a time; ``open`` if it accepts more.
+    """One Transact call to a server, with at most one request in flight.
 
-    ``lost`` means that it ended unexpectedly and had no effect. It can then be replayed with
-    ``anew`` if it is ``repeatable``; one that a fork left to the parent process is not.
-    ``commit_sent`` means that it may have been committed.
+    ``is_open`` means that it accepts further requests. ``is_lost`` means that it ended unexpectedly
+    and had no effect; ``replay`` can then repeat it if ``is_replayable``. A transaction that
+    belongs to the parent of a forked process is not replayable. ``commit_sent`` means that it may
+    have been committed.
     """
 
     def __init__(
         self, servers: Servers, begin: Request.Begin, stream: Stream, version: int
     ) -> None:
-        """``version`` is that of the database, as ``begin`` was answered."""
+        """``version`` is the database's version in the response to ``begin``."""
         self.version = version
-        self.reads_hold = False  # by what the server says; or see ``Reads.hold_at``
+        self.reads_hold = False  # as reported by the leader
         self.open = True
         self.lost = False
         self.repeatable = True
@@ -85,22 +86,23 @@ class Transaction:
         self.begin = begin
         self.results: Sequence[sql_pb2.Result] = ()  # of the latest request's successful statements
         self._sends_batches = True
-        self._commit_status = ""  # the gRPC status with which its commit failed
+        self._commit_status = ""  # the gRPC status of a failed commit
         self._servers = servers
         self._stream = stream
         self._sequence = BEGIN_SEQUENCE  # of the latest request
         self._pending: Request | None = None  # the statement that has no response yet
         self._answered: list[tuple[Request, Any]] = []
         self._kept_bytes = 0
-        self._turn: Transaction | None = None  # in which this one can be run anew
+        self._turn: Transaction | None = None  # an open transaction to replay in
 
     @classmethod
     async def start(
         cls, servers: Servers, asked: Request.Begin, first: Request | None = None
     ) -> Transaction:
-        """Begin on the first server that can.
+        """Begin a transaction through the first server that accepts it.
 
-        ``first`` is sent with Begin to save a round trip; ``result`` returns its result.
+        The request ``first`` is sent together with Begin to save a round trip; ``result`` returns
+        its result.
         """
         requests = [Request(begin=asked, sequence=BEGIN_SEQUENCE)]
         if first is not None:
@@ -113,11 +115,11 @@ class Transaction:
         return begun
 
     async def anew(self, under_new_key: UnderNewKey) -> Transaction | None:
-        """Return a transaction in which this one, which was lost, has been run once more.
+        """Replay this lost transaction in a new one, and return the new one.
 
-        It gets a new key unless it has begun already. The pending request is sent in it too.
-        Returns None if it was lost as well. Raises TransactionLost if a response differs, or if no
-        server can be reached.
+        The new transaction gets a new key, unless a commit lookup has already begun it. The pending
+        request is sent again too. Returns None if the new transaction is also lost. Raises
+        TransactionLost if a response differs or no server can be reached.
         """
         again, self._turn = self._turn, None
         if again is None:
@@ -151,9 +153,9 @@ class Transaction:
 
     def _begin_anew(self, key: str) -> Request.Begin:
         begin = Request.Begin()
-        begin.CopyFrom(self.begin)  # with the connection's state as it was then
+        begin.CopyFrom(self.begin)  # includes the original connection state
         begin.idempotency_key = key
-        begin.anew = True  # others have not seen what it saw, so it has the first turn
+        begin.anew = True  # asks the leader for priority over new transactions
         return begin
 
     def batch_of(self, parts: Iterable[sql_pb2.Statement], state: sql_pb2.Connection) -> Request:
@@ -169,7 +171,7 @@ class Transaction:
         """
         self._require_idle()
         self._pending, self.results = request, ()
-        with suppress(CallFailed):  # the stream raises it again when the response is read
+        with suppress(CallFailed):  # the stream raises the error again when the response is read
             await self._send(request)
 
     def _require_idle(self) -> None:
@@ -188,16 +190,16 @@ class Transaction:
     async def result(self) -> sql_pb2.Result:
         """Return the result of the pending request.
 
-        Raises TransactionLost, or what fits the statement's own error; after that ``open`` tells
-        whether the transaction goes on.
+        Raises TransactionLost or the statement's own error. After the latter, ``is_open`` shows
+        whether the transaction continues.
         """
         response = await self.answer()
         if response.error.message == UNKNOWN_REQUEST and self._sends_batches and self.open:
             self._sends_batches = False
         elif response.HasField("error"):
             error = from_statement(response.error)
-            # Of a conflict clause that says so, and of its own interruption of a write, a program
-            # knows that it ends everything.
+            # A program expects ON CONFLICT ROLLBACK, or its own interrupt of a write, to end the
+            # transaction. That does not count as a loss.
             foreseen = isinstance(error, IntegrityError) or str(error) == INTERRUPTED
             # As in sqlite3, a statement that does not compile begins no implicit transaction.
             foreseen |= self.begin.implicit and self._sequence == BEGIN_SEQUENCE + 1
@@ -205,11 +207,14 @@ class Transaction:
             try:
                 raise error
             finally:
-                del error  # it holds this frame, which would hold it and the connection
+                del error  # break the cycle between the error and this frame
         return response.result  # type: ignore[no-any-return]
 
     async def answer(self) -> Any:
-        """Return the next answer as it came, kept with its request. Raises TransactionLost."""
+        """Return the next response, and record it with its request for a replay.
+
+        Raises TransactionLost.
+        """
         response = await self._receive()
         self.open = response.open
         if response.HasField("error") and not self.open:
@@ -230,11 +235,12 @@ class Transaction:
         return response
 
     async def commit(self) -> int:
-        """Make it last and return the database's version.
+        """Commit the transaction and return the database's new version.
 
-        If the response is lost, or an earlier call was interrupted, the outcome is looked up under
-        the transaction's key. Raises TransactionLost if it had no effect, OutcomeUnknown if no
-        server knows, or the exception for SQLite's error, such as a deferred foreign key violation.
+        If the response is lost, or an earlier call was interrupted, the outcome is looked up by the
+        transaction's idempotency key. Raises TransactionLost if the transaction had no effect,
+        OutcomeUnknown if no server can report the outcome, or SQLite's error, such as a deferred
+        foreign key violation.
         """
         if self.commit_sent:
             return await self._look_up()
@@ -274,34 +280,37 @@ class Transaction:
             self.end()
 
     async def rollback(self) -> None:
-        """Undo it, and return when others can write again."""
+        """Roll back the transaction, and wait until the leader has released the write lock."""
         try:
             if self.open:
                 await self._send(Request(rollback=Request.Rollback()))
                 await self._stream.receive()
         except CallFailed:
-            return  # the server undoes what has lost its client
+            return  # the server rolls back when the stream breaks
         finally:
             self.end()
 
     def abort(self) -> None:
-        """End the call without waiting. Unless its commit was sent, it is lost and not replayed."""
+        """Cancel the call without waiting.
+
+        Unless the commit was sent, the transaction is lost for good.
+        """
         if not self.commit_sent:
             self.lost, self.repeatable = True, False
         self.end()
 
     def end(self) -> None:
-        """Let go of the call; the server undoes what was not committed."""
+        """Cancel the call. The server rolls back whatever has not been committed."""
         self.open = False
         self._stream.cancel()
         if self._turn is not None:
             self._turn.end()
 
     async def _look_up(self) -> int:
-        """Return the version after the commit whose answer was lost, if it took effect.
+        """Find out whether a commit without a response took effect, and return its version if so.
 
-        If not, the question has begun a transaction. It is kept for ``anew``: others would come
-        before the next one.
+        Otherwise raise TransactionLost. The lookup has then begun a new transaction, which is saved
+        for ``replay`` so that no other writer gets in between.
         """
         begin = self._begin_anew(self.begin.idempotency_key)
         try:
@@ -335,13 +344,13 @@ class Transaction:
         self.repeatable &= not isinstance(failure, LeftBehind)
         self.end()
         if (refused := too_large(failure.detail)) is not None:
-            return refused  # every time
+            return refused  # a retry would fail in the same way
         why = failure.detail or failure.code
         return TransactionLost(f"the transaction was lost, run it again: {why}")
 
 
 def _exchanges(request: Request, response: Any) -> list[tuple[Request, Any]]:
-    """Return what a replay repeats: a batch as single statements, which any leader accepts."""
+    """Return the steps to record for a replay. A batch is split, because older leaders refuse it."""
     if not request.HasField("batch"):
         return [(request, response)]
     responses = [sql_pb2.TransactResponse(result=result, open=True) for result in response.results]
@@ -360,7 +369,7 @@ def _matches(response: Any, sequence: int) -> bool:
 
 
 def _are_alike(one: Any, other: Any) -> bool:
-    """Tell whether a program finds the same in both, which two versions may write differently."""
+    """Return whether two responses look the same to a program. Releases encode them differently."""
     return one == other or _seen(one) == _seen(other)
 
 
@@ -373,7 +382,7 @@ def _seen(answer: Any) -> tuple[Any, ...]:
 
 
 async def _open(servers: Servers, requests: Sequence[Request]) -> tuple[Stream, Any]:
-    """Begin the call with ``requests`` and return it with its first response."""
+    """Open a Transact call, send ``requests``, and return the stream and its first response."""
 
     async def once(wire: Wire, metadata: Metadata, left_s: float) -> tuple[Stream, Any]:
         del left_s  # the call lives as long as the transaction

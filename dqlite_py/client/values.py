@@ -1,4 +1,4 @@
-"""Values between Python and SQLite, and the constructors and type objects of PEP 249."""
+"""Conversion of values between Python and SQLite, and PEP 249's constructors and type objects."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ def TimestampFromTicks(ticks: float) -> datetime.datetime:  # noqa: N802 - PEP 2
 
 
 class TypeObject:
-    """Equals the declared types of a kind, as found in ``description``.
+    """A PEP 249 type object, which compares equal to matching declared types in ``description``.
 
-    SQLite has no fixed types; which words in a declaration mean which kind is its own rule.
-    Source: sqlite.org/datatype3.html, 3.1.
+    A declared type matches if it contains one of the given words, as in SQLite's rules for column
+    affinity (sqlite.org/datatype3.html, section 3.1).
     """
 
     def __init__(self, *words: str) -> None:
@@ -72,7 +72,7 @@ _NAMED_TYPE = re.compile(r"(.*?)\s?\[([^\]]+)\]")
 
 
 class Verbatim(NamedTuple):
-    """A parameter to which no adapter applies: it is the driver's own, or already adapted."""
+    """A parameter to which no adapter is applied, because it is internal or already adapted."""
 
     value: Any
 
@@ -85,7 +85,8 @@ def has_adapter(kind: type) -> bool:
 def adapted(value: Any) -> Any:
     """Return a parameter after its adapter or its ``__conform__`` method, as in sqlite3.
 
-    The default adapters for dates are deprecated and skipped; ``put`` produces the same text.
+    The default adapters for dates are deprecated and skipped; ``encode_value_into`` produces the
+    same text.
     """
     if type(value) is Verbatim:
         return value.value
@@ -98,7 +99,7 @@ def adapted(value: Any) -> Any:
 def converters(
     description: Sequence[tuple[Any, ...]], detect_types: int
 ) -> list[Callable[[bytes], Any] | None]:
-    """Return the converter of each column, as sqlite3 finds them."""
+    """Return the registered converter of each column, or None, following the rules of sqlite3."""
     found = []
     for name, declared, *_ in description:
         converter = None
@@ -116,7 +117,7 @@ def _named_type(name: str) -> re.Match[str] | None:
 
 
 def without_type(name: str) -> str:
-    """Return a column's name without the type that PARSE_COLNAMES finds behind it."""
+    """Return a column name without the ``[type]`` suffix that PARSE_COLNAMES interprets."""
     named = _named_type(name)
     return name if named is None else named[1]
 
@@ -124,7 +125,7 @@ def without_type(name: str) -> str:
 def shape(
     description: Sequence[tuple[Any, ...]] | None, text_factory: Any, detect_types: int
 ) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
-    """Return what makes a row as the connection wants it; None if it is so already."""
+    """Return a function that applies converters and ``text_factory`` to a row; None if none apply."""
     own = converters(description or (), detect_types) if detect_types else []
     if text_factory is str and not any(own):
         return None
@@ -143,10 +144,12 @@ def shape(
 
 
 def put(message: sql_pb2.Value, value: object) -> None:
-    """Make an empty ``message`` the value; dates and times become ISO 8601 text, as in sqlite3.
+    """Encode a value into an empty ``message``.
 
-    In place: copies would take most of ``executemany``'s time. Raises DataError if it does not fit
-    into SQLite, ProgrammingError if it has no counterpart.
+    Dates and times become ISO 8601 text, as in sqlite3.
+
+    Encoding in place avoids copies that would take most of ``executemany``'s time. Raises DataError
+    if the value does not fit into SQLite, and ProgrammingError if its type is not supported.
     """
     if type(value) not in _PLAIN or has_adapter(type(value)):
         value = adapted(value)
@@ -182,7 +185,7 @@ def put(message: sql_pb2.Value, value: object) -> None:
 
 
 def from_rows(message: sql_pb2.QueryResponse | sql_pb2.Result) -> Iterable[tuple[Any, ...]]:
-    """Return the rows of a message; this takes most of a large read's time."""
+    """Decode the rows of a response into tuples. This takes most of the time of a large read."""
     if isinstance(message, sql_pb2.QueryResponse) and message.packed_rows:
         return msgpack.unpackb(message.packed_rows, use_list=False)  # type: ignore[no-any-return]
     if isinstance(message, sql_pb2.Result) and message.packed_rows:
@@ -206,11 +209,12 @@ def put_parameters(
     values: Sequence[Any] | Mapping[str, Any],
     names: Iterable[str] | None = None,
 ) -> None:
-    """Make ``message`` the parameters of one run: by position, or by name from a mapping.
+    """Encode the parameters of one execution into ``message``, from a sequence or a mapping.
 
-    Of a mapping ``names`` are taken, as programs give all of ``vars(it)`` or ``locals()``.
+    Only ``names`` are taken from a mapping, because programs often pass all of ``vars(obj)`` or
+    ``locals()``.
     """
-    if type(values) in SEQUENCES:  # no need to ask what they can
+    if type(values) in SEQUENCES:  # fast path: no protocol checks needed
         for value in values:
             put(message.positional.add(), value)
         return

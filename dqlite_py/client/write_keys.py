@@ -1,7 +1,7 @@
 """The idempotency keys of one connection: ``VERSION:seq:CLIENT:NUMBER``.
 
-Servers store one record for all keys with the same version and client id, and refuse a number
-lower than the stored one. See "Idempotency keys" in sql/DESIGN.md.
+Servers store one record for all keys with the same version and client ID, and refuse a number lower
+than the stored one. See "Idempotency keys" in sql/DESIGN.md.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ from dqlite_py.client.exceptions import Error, OperationalError, OutcomeUnknown
 
 # Servers refuse a key whose version is older than the records that they still have.
 VERSION_OLD_S = 20.0
-CLIENT_VERSIONS = 100_000  # the lifetime of a client id: 50,000 log entries, half that of a record
+CLIENT_VERSIONS = 100_000  # 50,000 log entries, half the lifetime of a record
 TOO_OLD = "the idempotency key is too old"
 _NO_RECORD = f"{TOO_OLD} to tell"
 
 
 class WriteKeys:
-    """Makes keys for writes that are sent one at a time."""
+    """A generator of idempotency keys for one connection, whose writes are sent one at a time."""
 
     def __init__(self) -> None:
-        self.newest = ""  # the key of the newest request or transaction that writes
-        self.abandoned = ""  # the key of a write with an unknown outcome, which may be in flight
+        self.newest = ""  # the key of the latest write request or transaction
+        self.abandoned = ""  # the key of a write with an unknown outcome, possibly in flight
         self._version = 0  # the newest version of the database that a server has reported
-        self._version_s = float("-inf")  # when one last did
+        self._version_s = float("-inf")  # when a server last reported a version
         self._prefix = ""
         self._prefix_version = self._number = self._process_id = 0
 
     @property
     def needs_version(self) -> bool:
-        """Whether ``saw`` must be given a current version before the next key is made."""
+        """Whether ``observe_version`` must receive a current version before the next key is made."""
         return time.monotonic() - self._version_s > VERSION_OLD_S
 
     def saw(self, version: int) -> None:
-        """Note a version of the database that a server has just reported."""
+        """Record a version of the database that a server has just reported."""
         self._version = max(self._version, version)
         self._version_s = time.monotonic()
 

@@ -1,5 +1,5 @@
-"""Django's database backend: ``ENGINE = "dqlite_py.django"``.
+"""The Django database backend: ``ENGINE = "dqlite_py.django"``.
 
-It is Django's own backend for SQLite on this package's driver. What that computes in Python here
-servers compute: see ``sqlite/functions.py``.
+It is Django's own SQLite backend on top of this package's driver. The SQL functions that Django's
+backend implements in Python are built into the servers.
 """

@@ -1,4 +1,4 @@
-"""Connections, cursors and transactions. Django finds ``DatabaseWrapper`` by this module's name."""
+"""The backend's connections, cursors and transactions. Django requires this module's name."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from dqlite_py.django.creation import DatabaseCreation
 from dqlite_py.django.features import DatabaseFeatures
 from dqlite_py.django.operations import DatabaseOperations
 
-# How an atomic block begins to write. SQLite refuses that if what the block has read before is no
-# longer true, which the driver calls SERIALIZABLE.
+# The driver's isolation level for each of Django's transaction modes. In a deferred transaction,
+# SQLite refuses a write if the data read before has changed; the driver calls that SERIALIZABLE.
 LEVELS: Final = {"DEFERRED": "SERIALIZABLE", "EXCLUSIVE": "IMMEDIATE", "IMMEDIATE": "IMMEDIATE"}
 _HAS_PORT: Final = re.compile(r"([^:]+|\[[^]]*\]):\d+")
 
 
 def url_of(settings: Mapping[str, Any]) -> str:
-    """Return the driver's URL for what ``DATABASES`` says; PORT is for hosts without one."""
+    """Return the driver's URL for an entry of ``DATABASES``. PORT applies to hosts without a port."""
     hosts = [host.strip() for host in str(settings["HOST"]).split(",") if host.strip()]
     if port := settings["PORT"]:
         hosts = [host if _HAS_PORT.fullmatch(host) else f"{host}:{port}" for host in hosts or [""]]
@@ -39,7 +39,7 @@ def url_of(settings: Mapping[str, Any]) -> str:
 
 @contextmanager
 def _deferring_loss() -> Iterator[None]:
-    """Leave it to the next statement or the commit to raise TransactionLost.
+    """Suppress TransactionLost, so that the next statement or the commit raises it instead.
 
     If the end of an inner atomic block raised it, Django would swallow it, and later roll the outer
     block back without an error.
@@ -52,7 +52,7 @@ def _deferring_loss() -> Iterator[None]:
 
 
 class DatabaseWrapper(base.DatabaseWrapper):
-    """A connection to a cluster's database, with what Django needs to know of it."""
+    """Django's wrapper around a connection to a cluster's database."""
 
     display_name = "dqlite_py"
     client_class = DatabaseClient
@@ -61,7 +61,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     ops_class = DatabaseOperations
 
     def get_connection_params(self) -> dict[str, Any]:
-        """Return the arguments of ``dqlite_py.connect``; OPTIONS may have any of them."""
+        """Return the arguments for ``dqlite_py.connect``. OPTIONS may contain any of its settings."""
         settings = self.settings_dict
         if not settings["NAME"]:
             raise ImproperlyConfigured("settings.DATABASES needs the NAME of a database")
@@ -71,7 +71,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         if mode not in LEVELS:
             raise ImproperlyConfigured(f"transaction_mode is one of {', '.join(LEVELS)}")
         self.transaction_mode = mode
-        self._begin = f"BEGIN {asked}".rstrip()  # in logs of queries
+        self._begin = f"BEGIN {asked}".rstrip()  # shown in Django's query log
         self.init_commands = str(given.pop("init_command", "")).split(";")
         for name in ("user", "password"):
             if settings[name.upper()]:
@@ -85,7 +85,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         }
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Connection:
-        """Return a connection in which each statement is a transaction of its own."""
+        """Open a connection in autocommit mode, and run the ``init_command`` statements on it."""
         connection = dqlite_py.client.connect(**conn_params)
         connection.session.release_commits = False  # a savepoint belongs to its atomic block
         connection.session.ddl_begins = True
@@ -94,21 +94,21 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return connection
 
     def get_database_version(self) -> tuple[int, ...]:
-        """Return the version of SQLite that servers have at least."""
+        """Return the oldest SQLite version that a server may have."""
         return dqlite_py.client.sqlite_version_info
 
     def create_cursor(self, name: str | None = None) -> Cursor:
-        """Return a cursor that takes Django's parameters."""
+        """Return a cursor that accepts Django's ``%s`` placeholders."""
         del name
         cursor: Cursor = self.connection.cursor(factory=FormatCursor)
         return cursor
 
     def is_usable(self) -> bool:
-        """Return whether it is open: it finds another server by itself."""
+        """Return whether the connection is open. An open connection fails over by itself."""
         return not self.connection.closed
 
     def is_in_memory_db(self) -> bool:
-        """Return False: a cluster has it."""
+        """Return False, because the database is stored in a cluster."""
         return False
 
     # --- transactions -----------------------------------------------------------------------
@@ -117,7 +117,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
             self.connection.isolation_level = None if autocommit else LEVELS[self.transaction_mode]
 
     def _start_transaction_under_autocommit(self) -> None:
-        """Let the next write begin a transaction: blocks that only read hold up no writer."""
+        """Let the next write begin a transaction, so that read-only blocks do not block writers."""
         with debug_transaction(self, self._begin):
             self._set_autocommit(False)
 
@@ -130,7 +130,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
             super()._savepoint_commit(sid)
 
     def _commit(self) -> None:
-        """Commit. Django rolls back after a database error only, not after an interruption."""
+        """Commit, and roll back if interrupted.
+
+        Django itself rolls back only after a database error.
+        """
         try:
             super()._commit()
         except Error:
@@ -140,7 +143,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
             raise
 
     def disable_constraint_checking(self) -> bool:
-        """Switch foreign keys off, unless in a transaction; return whether they are."""
+        """Disable foreign keys, except inside an atomic block.
+
+        Return whether they are now disabled.
+        """
         if not self.in_atomic_block:
             return bool(super().disable_constraint_checking())
         with self.cursor() as cursor:
@@ -148,12 +154,12 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
 
 class FormatCursor(Cursor):
-    """Takes parameters as Django writes them, ``%s`` and ``%(name)s``, with ``%%`` for a ``%``."""
+    """A cursor that accepts Django's placeholders ``%s`` and ``%(name)s``, and ``%%`` for ``%``."""
 
     convert_query = base.SQLiteCursorWrapper.convert_query
 
     def execute(self, sql: str, parameters: Any = None, *, consistency: str | None = None) -> Self:
-        """Run a statement; without parameters it is taken as it stands."""
+        """Run a statement. Without parameters, its placeholders are not translated."""
         if parameters is None:
             return super().execute(sql, consistency=consistency)
         names = list(parameters) if isinstance(parameters, Mapping) else None
@@ -161,7 +167,7 @@ class FormatCursor(Cursor):
         return super().execute(converted, parameters, consistency=consistency)
 
     def executemany(self, sql: str, parameters: Iterable[Any]) -> Self:
-        """Run a writing statement for each of ``parameters``."""
+        """Run a write statement once for each item of ``parameters``."""
         runs = iter(parameters)
         first = next(runs, None)
         if first is None:

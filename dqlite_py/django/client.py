@@ -1,4 +1,6 @@
-"""``manage.py dbshell``: the shell of ``dqlite-py sql``."""
+"""The connection URL for Django's settings, and ``manage.py dbshell``, which runs ``dqlite-py
+sql``.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ _FLAGS: Final = {"cafile": "--cacert", "certfile": "--cert", "keyfile": "--key"}
 
 
 class DatabaseClient(BaseDatabaseClient):
-    """Knows how to start the shell."""
+    """The launcher of the SQL shell for ``manage.py dbshell``."""
 
     executable_name = "dqlite-py"
 
@@ -21,7 +23,10 @@ class DatabaseClient(BaseDatabaseClient):
     def settings_to_cmd_args_env(
         cls, settings_dict: Mapping[str, Any], parameters: Iterable[str]
     ) -> tuple[list[str], dict[str, str] | None]:
-        """Return the command and its environment, in which nobody else reads the password."""
+        """Return the shell's command line and environment.
+
+        The password goes into the environment, where other users of the machine cannot read it.
+        """
         from dqlite_py.django.base import url_of
 
         options = settings_dict["OPTIONS"]

@@ -1,4 +1,4 @@
-"""Databases for tests: made, copied for parallel runs, and dropped."""
+"""Creation, cloning and removal of Django's test databases."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from dqlite_py.client.wire import finish
 
 
 class DatabaseCreation(BaseDatabaseCreation):
-    """Sees to test databases as a server's administrator does."""
+    """The manager of test databases, which uses the cluster's admin calls instead of files."""
 
     def _ask(self, question: Callable[[Servers], Any]) -> Any:
-        """Return what servers answer who are asked about whole databases."""
+        """Run an administrative call on a temporary session, and return its result."""
         given = self.connection.get_connection_params()
         session = open_session(Settings.parse(**given))
         try:

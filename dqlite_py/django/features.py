@@ -1,4 +1,4 @@
-"""What Django may expect: the servers' SQLite decides, not the one that this Python has."""
+"""Django's feature flags, which reflect the servers' SQLite and not the local Python's."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 from django.db.backends.sqlite3 import features
 from django.utils.functional import cached_property
 
-# Of Django's own suite, with reasons.
+# The tests of Django's own suite that do not apply to this backend, by reason.
 SKIPPED: Final = {
     "It is about files, and the program sqlite3": {
         "backends.sqlite.test_creation.TestDbSignatureTests.test_custom_test_name",
@@ -33,7 +33,7 @@ SKIPPED: Final = {
 
 
 class DatabaseFeatures(features.DatabaseFeatures):
-    """SQLite's features, and those of a database that many connections reach."""
+    """The features of Django's SQLite backend, adjusted for a database server."""
 
     test_db_allows_multiple_connections = True
     can_alter_table_drop_column = True
@@ -48,5 +48,5 @@ class DatabaseFeatures(features.DatabaseFeatures):
 
     @cached_property  # type: ignore[untyped-decorator]
     def django_test_skips(self) -> dict[str, set[str]]:
-        """Return the tests of Django's that do not hold here, by reason."""
+        """Return the tests of Django's own suite to skip, grouped by reason."""
         return {**super().django_test_skips, **SKIPPED}

@@ -1,4 +1,4 @@
-"""The SQL that Django writes for SQLite, where a server far away changes something about it."""
+"""Django's SQLite operations, adapted to a remote server with a limit on the request size."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from django.db.backends.sqlite3 import operations
 
-# Of the values of one statement; servers take 1.5 MiB.
+# The limit for the values of one statement. By default, servers accept requests of 1.5 MiB.
 _VALUES_BYTES_MAX: Final = 512 << 10
 _REFERRING: Final = """
     WITH RECURSIVE found(name) AS (
@@ -17,21 +17,21 @@ _REFERRING: Final = """
 
 
 class DatabaseOperations(operations.DatabaseOperations):
-    """Django's operations for SQLite."""
+    """Django's SQLite operations, with batches limited by size and fewer round trips."""
 
     def bulk_batch_size(self, fields: Sequence[Any], objs: Sequence[Any]) -> int:
-        """Return how many objects fit into one statement, by their number and by their size."""
+        """Return how many objects fit into one statement, given the limits on parameters and bytes."""
         most: int = super().bulk_batch_size(fields, objs)
         names = [name for field in fields if (name := getattr(field, "attname", None))]
         largest = max((_size(one, names) for one in objs), default=0)
         return min(most, max(1, _VALUES_BYTES_MAX // largest)) if largest else most
 
     def force_group_by(self) -> list[str]:
-        """Return nothing: servers group aggregates by themselves."""
+        """Return no GROUP BY clause, because the servers' SQLite accepts HAVING without one."""
         return []
 
     def execute_sql_flush(self, sql_list: Sequence[str]) -> None:
-        """Empty tables all at once: a site has hundreds, and each of its tests may ask for it."""
+        """Empty all tables in one script. A site may have hundreds, and may flush after every test."""
         if self.connection.in_atomic_block:
             super().execute_sql_flush(sql_list)
             return
@@ -40,12 +40,12 @@ class DatabaseOperations(operations.DatabaseOperations):
             self.connection.connection.executescript("\n".join(sql_list))
 
     def _references_graph(self, table_name: str) -> list[str]:
-        """Return a table and all that refer to it, directly or not."""
+        """Return a table and all tables that refer to it, directly or indirectly."""
         with self.connection.cursor() as cursor:
             return [name for (name,) in cursor.execute(_REFERRING, (table_name,))]
 
     def _quote_params_for_last_executed_query(self, params: Iterable[Any]) -> tuple[str, ...]:
-        """Return values as they stand in SQL; it is for logs, and asks no server."""
+        """Return parameters as SQL literals for the query log, without contacting a server."""
         return tuple(map(_quoted, params))
 
 

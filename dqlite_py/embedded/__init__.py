@@ -1,4 +1,4 @@
-"""A member inside an application's process; see DESIGN.md."""
+"""A cluster member embedded in an application's process. See DESIGN.md in this directory."""
 
 from __future__ import annotations
 

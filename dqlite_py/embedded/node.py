@@ -1,4 +1,4 @@
-"""What an application has of the member that it runs."""
+"""``Node``: the public interface of a member that runs inside an application."""
 
 from __future__ import annotations
 
@@ -22,20 +22,24 @@ from dqlite_py.system.log_fields import FieldsTold
 log = logging.getLogger(__name__)
 FIELDS_TOLD = FieldsTold()
 
-STOP_MAX_S: Final = 15.0  # it takes a second or two
+STOP_MAX_S: Final = 15.0  # stopping normally takes a second or two
 Urls = str | Sequence[str]
 
 
 class Node:
-    """A member of a cluster inside this process, in a thread of its own.
+    """A cluster member that runs in a background thread of this process.
 
-    An empty ``data_dir`` becomes a new cluster, or a member of the one that ``server``, the client
-    URL of any member, belongs to; then ``token`` is its secret. One that belongs to a cluster goes
-    on. ``flags`` are further flags of ``dqlite-py server`` by name, such as ``{"election-timeout":
-    2000}``; environment variables are not read, and signals and logging stay the application's.
+    With an empty ``data_dir``, the node starts a new cluster. If ``server`` is the client URL of an
+    existing member, the node instead joins that member's cluster, using ``token`` as the cluster's
+    secret. With a ``data_dir`` that already belongs to a cluster, the node resumes its membership.
 
-    If the member fails, ``failed`` is called with the reason on the member's thread; without it the
-    next call of a method here raises the reason. Raises InvalidSetting.
+    ``flags`` holds further flags of ``dqlite-py server`` by name, such as ``{"election-timeout":
+    2000}``. The node reads no environment variables, and leaves signal handlers and the logging
+    configuration to the application.
+
+    If the member fails, ``failed`` is called with the exception on the member's thread. Without
+    that callback, the next call of a method raises the exception. The constructor raises
+    InvalidSetting for an unknown or invalid setting.
     """
 
     def __init__(
@@ -77,10 +81,11 @@ class Node:
         self._member: MemberThread | None = None
 
     def start(self, timeout_s: float = 60.0) -> Self:
-        """Return when the member serves clients; whether it has a leader is another question.
+        """Start the member and wait until it serves clients. It may not have a leader yet.
 
-        Raises StartRefused and its kin, such as DataDirInUse, or if it takes too long; Fatal if its
-        data is damaged. After ``stop`` it may be started again.
+        Use ``ready`` to wait for a leader. Raises StartRefused or a subclass such as DataDirInUse,
+        also after ``timeout_s``, and Fatal if the member's data is damaged. A stopped node can be
+        started again.
         """
         self._raise_failure()
         if self._member is not None:
@@ -98,9 +103,10 @@ class Node:
         return self
 
     def stop(self) -> None:
-        """Hand leadership over and end the member, in 15 s at most; what it had promised is kept.
+        """Transfer leadership and stop the member. Acknowledged writes are preserved.
 
-        Calls of other threads under way are cancelled. Nothing happens if it does not run.
+        Calls in flight on other threads are cancelled. Does nothing if the member is not running.
+        Raises TimeoutError if it has not stopped after 15 seconds.
         """
         member, self._member = self._member, None
         if member is not None and not member.stop(STOP_MAX_S):
@@ -108,7 +114,9 @@ class Node:
         self._raise_failure()
 
     def ready(self, timeout_s: float = 0.0) -> bool:
-        """Return whether the member votes in a cluster that has a leader; wait so long for that."""
+        """Return whether the member is a voter in a cluster with a leader; wait up to
+        ``timeout_s``.
+        """
         self._raise_failure()
         if self._member is None:
             return False
@@ -119,29 +127,33 @@ class Node:
         return True
 
     def connect(self, database: str, **settings: Any) -> Connection:
-        """Return a connection as ``dqlite_py.connect`` does, for one thread at a time.
+        """Return an in-process connection to a database, for use by one thread at a time.
 
-        It takes the same settings, and sqlite3's arguments by name. Reads run in the caller's
-        thread, as in sqlite3; with consistency ``local`` they wait for nobody. No password is asked
-        for: the application has the member's files. Raises OperationalError.
+        It accepts the settings of ``dqlite_py.connect``, and sqlite3's arguments as keywords. Reads
+        run in the caller's thread, as in ``sqlite3``; with consistency ``local`` they contact no
+        other member. No password is required, because the application has access to the member's
+        files anyway. Raises OperationalError if the member is not running or the database does not
+        exist.
         """
         factory = settings.pop("factory", Connection)
         return opened(InsideSession(self._settings(database, settings), self._running()), factory)
 
     def aconnect(self, database: str, **settings: Any) -> Connecting:
-        """Return what gives an AsyncConnection, as ``dqlite_py.aconnect`` does.
+        """Open an in-process asyncio connection. Await the result, or use it in ``async with``.
 
-        It takes what ``connect`` takes. The event loop goes on while the member reads.
+        It accepts the same settings as ``connect``. Reads run on the member's threads, so they do
+        not block the application's event loop.
         """
         given = self._settings(database, settings)
         member = self._running()
         return Connecting(lambda: open_async_session(given, member))
 
     def set_quota(self, database: str, quota_bytes: int) -> None:
-        """Let a database have so many bytes, 0 for any number; in force when this returns.
+        """Limit the size of a database to ``quota_bytes``; 0 removes the limit.
 
-        One that is larger stays as it is; what would make it grow fails with SQLITE_FULL. Raises
-        OperationalError.
+        The quota is in force when this method returns. A database that is already larger keeps its
+        data, but writes that would grow it fail with SQLITE_FULL. Raises OperationalError if the
+        database does not exist or cannot be reached.
         """
         connection = self.connect(database)
         try:

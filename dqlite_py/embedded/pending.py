@@ -1,4 +1,4 @@
-"""The result of a coroutine that runs on the member's event loop, for another thread."""
+"""A handle through which another thread awaits a coroutine on the member's event loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One run of a member: a thread with an event loop of its own, asked by the application's."""
+"""The thread and event loop that run an embedded member and accept calls from other threads."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from dqlite_py.system.event_loop import new_event_loop
 T = TypeVar("T")
 log = logging.getLogger(__name__)
 
-DIRECT_READERS: Final = 4  # Python runs one thread at a time; more would only wait for it
+DIRECT_READERS: Final = 4  # more would only contend for the GIL
 EXIT_POLL_S: Final = 0.25
 ELSEWHERE: Final = (
     "the member runs in the process that this one was forked from: start members after the fork, "
@@ -31,14 +31,14 @@ ELSEWHERE: Final = (
 
 
 class MemberThread:
-    """Runs one member until ``stop``, or until it fails. All methods are for other threads."""
+    """A thread that runs one member until it is stopped or fails. Other threads call its methods."""
 
     def __init__(self, config: ServerConfig, failed: Callable[[BaseException], None]) -> None:
-        """``failed`` is called on the member's thread if it ends unasked after it was opened."""
+        """``failed`` is called on the member's thread if the member fails after it has started."""
         self._config = config
         self._failed = failed
         self._thread = threading.Thread(target=self._run, name=f"{config.member.name}-member")
-        self._lock = threading.Lock()  # guards the next three
+        self._lock = threading.Lock()  # guards the next three attributes
         self._loop: asyncio.AbstractEventLoop | None = None
         self._calls: set[PendingCall[Any]] = set()
         self._stop: asyncio.Event | None = None
@@ -46,25 +46,25 @@ class MemberThread:
         self.opened: Future[Server] = Future()
         self.ready: Future[None] = Future()
         self.routes: dict[str, Route] = {}
-        # There when it is open, as are the routes.
+        # These two attributes and `routes` are set when the server has started.
         self.directory: Directory
         self._barrier: Callable[[], Awaitable[None]]
         self.is_elsewhere = False
         forks.watch(self)
 
     def leave_behind(self) -> None:
-        """(in a process just forked) Leave the member, its files included, to the parent."""
+        """In a forked child, leave the member and its files to the parent process."""
         forks.keep(self)
         self.is_elsewhere = True
 
     def start(self) -> None:
-        """Begin; ``opened`` and ``ready`` tell of the rest."""
+        """Start the thread. ``server_future`` and ``ready_future`` report the member's progress."""
         self._thread.start()
 
     def stop(self, timeout_s: float) -> bool:
-        """Cancel all calls, end the member; return whether its thread has ended in time.
+        """Cancel all calls and stop the member. Return whether its thread has exited in time.
 
-        In a forked process nothing happens: the member is the parent's.
+        In a forked child this does nothing, because the member belongs to the parent.
         """
         if self.is_elsewhere:
             return True
@@ -74,15 +74,16 @@ class MemberThread:
             if loop is not None and stop is not None:
                 loop.call_soon_threadsafe(stop.set)
         self._refuse()
-        if threading.current_thread() is self._thread:  # told of a failure, and about to end
+        if threading.current_thread() is self._thread:  # called from the failure callback
             return True
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
     def submit(self, work: Coroutine[Any, Any, T]) -> PendingCall[T]:
-        """Run ``work`` on the member's loop. Raises ServerStopped if that has ended or will.
+        """Run ``work`` on the member's event loop, and return a handle to its result.
 
-        It has in a forked process, where the loop does not run.
+        Raises ServerStopped if the member has stopped or is stopping, and in a forked child, where
+        the loop does not run.
         """
         if self.is_elsewhere:
             work.close()
@@ -99,7 +100,7 @@ class MemberThread:
 
     # --- on the member's thread -------------------------------------------------------------
     async def newest(self) -> None:
-        """Return when all that was acknowledged before is visible here; see ``barrier``."""
+        """Wait until this member has applied every write that was acknowledged before the call."""
         await self._barrier()
 
     def _run(self) -> None:
@@ -107,7 +108,7 @@ class MemberThread:
         try:
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(self._main())
-        except BaseException as raised:  # whoever started it is told, below
+        except BaseException as raised:  # reported to the application below
             error = first_cause(raised) if isinstance(raised, BaseExceptionGroup) else raised
         was_open = self.opened.done()
         for told in (self.opened, self.ready):
@@ -141,7 +142,7 @@ class MemberThread:
         self.opened.set_result(server)
 
     def _refuse(self) -> None:
-        """Cancel the calls under way; whoever waits for them learns that at once."""
+        """Cancel all calls in flight, which wakes the threads that wait for them."""
         with self._lock:
             calls = list(self._calls)
         for call in calls:
@@ -149,7 +150,7 @@ class MemberThread:
 
 
 async def _stop_at_exit(stop: asyncio.Event) -> None:
-    """Set ``stop`` when the main thread has ended: Python then waits for all others."""
+    """Set ``stop`` when the main thread has ended, because Python then waits for this thread."""
     while threading.main_thread().is_alive():  # noqa: ASYNC110 - it sets no event
         await asyncio.sleep(EXIT_POLL_S)
     stop.set()

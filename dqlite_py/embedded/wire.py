@@ -1,8 +1,4 @@
-"""The driver's way to a member in the same process: its calls, without a connection.
-
-Most reads need no call at all: ``InsideSession`` runs them on the member's files in the caller's
-thread.
-"""
+"""The driver's transport to a member in the same process, which calls the handlers directly."""
 
 from __future__ import annotations
 
@@ -46,21 +42,21 @@ from dqlite_py.sqlite.statements import ANYBODYS, Found, StatementError, look, r
 
 T = TypeVar("T")
 CALL: Final = Call(caller=OWNER)
-AHEAD: Final = 2  # responses that wait for the application
-LOOKS: Final = 5  # at a query with functions of the program, which no server can run
-BEHIND: Final = 16  # requests that wait for the member; the driver has two at most
+AHEAD: Final = 2
+LOOKS: Final = 5  # for a query that uses Python functions, which no server can run
+BEHIND: Final = 16  # the driver sends at most two at a time
 
-HERE: Final = ("local", "linearizable")  # how new the reads are that need no reader of the member
-# Of what SQLite takes as it is; the driver translates the rest, or refuses it.
+HERE: Final = ("local", "linearizable")
+# Types that SQLite binds directly. The driver converts or refuses all others.
 PLAIN: Final = frozenset((int, float, str, bytes, type(None)))
 PLAINS: Final = frozenset((tuple, list, dict))
 
 
 class InsideStream:
-    """A call in which messages come one after the other; dropped, it is cancelled.
+    """A streaming call to the member in this process. It is cancelled when garbage collected.
 
-    So it is when somebody gives up a message, as with gRPC: it may have come or gone already, and
-    every later answer would be taken for the one before it.
+    As with gRPC, an interrupted ``send`` or ``receive`` also cancels the call. The message may
+    already have been transferred, so later responses would be matched with the wrong requests.
     """
 
     handling: PendingCall[None] | None = None
@@ -72,11 +68,11 @@ class InsideStream:
         self._over = self._given_up = False
 
     async def send(self, message: Message) -> None:
-        """Hand over one more request."""
+        """Queue one more request for the handler."""
         await self._whole(self._requests.put(message))
 
     async def receive(self) -> Any:
-        """Return the next response, None at the end. Raises CallFailed."""
+        """Return the next response, or None after the last one. Raises CallFailed."""
         if self._over and not self._given_up:
             return None
         response = await self._whole(self._responses.get())
@@ -96,7 +92,7 @@ class InsideStream:
             raise
 
     def cancel(self) -> None:
-        """End the call."""
+        """Cancel the call and its handler."""
         self._given_up = True
         if self.handling is not None:
             self.handling.cancel()
@@ -105,7 +101,10 @@ class InsideStream:
         self.cancel()
 
     def serve(self, route: Route, request: Message | None) -> Coroutine[Any, Any, None]:
-        """Return what runs on the member's loop; ``request`` is the only one, None for many."""
+        """Return the coroutine that runs the route's handler on the member's event loop.
+
+        ``request`` is the call's only request, or None if the client streams its requests.
+        """
         return _serve(route, request or _each_of(self._requests), self._responses)
 
 
@@ -122,7 +121,7 @@ async def _serve(route: Route, requests: Any, responses: asyncio.Queue[Any]) -> 
     end: CallFailed | None = None
     try:
         await route.handler(requests, send, CALL)
-    except Exception as error:  # whoever asked is told
+    except Exception as error:  # reported to the caller as CallFailed
         end = _failure(error)
     await responses.put(end)
 
@@ -135,18 +134,18 @@ def _failure(error: Exception) -> CallFailed:
 
 
 class InsideWire:
-    """Calls of one run of a member. It blocks its caller, as ``client.calls`` does."""
+    """A blocking transport that calls the request handlers of an embedded member."""
 
     def __init__(self, member: MemberThread) -> None:
         self._member = member
-        self._reading: PendingCall[Any] | None = None  # what was waited for last, of a query
+        self._reading: PendingCall[Any] | None = None  # the latest wait of a query
         self._interrupted: PendingCall[Any] | None = None
 
     async def ask(
         self, method: Method, request: Message, metadata: Metadata, timeout_s: float | None
     ) -> Any:
-        """Block until the response is there."""
-        del metadata  # nobody is asked for a name here
+        """Run a unary call, and block until its response is available."""
+        del metadata  # in-process calls need no authentication
         handler = self._member.routes[method.path].handler
 
         async def answered() -> Any:
@@ -158,12 +157,12 @@ class InsideWire:
         return await self._wait(answered(), timeout_s, reads=method in READS)
 
     async def again(self, method: Method, request: bytes, metadata: Metadata) -> bytes | None:
-        """Leave it to ``ask``."""
+        """Return None, so that the caller uses ``call_unary``. This transport has no fast path."""
 
     async def converse(
         self, method: Method, requests: Sequence[Message], metadata: Metadata
     ) -> Stream:
-        """Begin a call that takes requests until it is cancelled."""
+        """Open a bidirectional stream and send its first requests."""
         del metadata
         stream = self._begin(method, None)
         for request in requests:
@@ -171,22 +170,22 @@ class InsideWire:
         return stream
 
     async def listen(self, method: Method, request: Message, metadata: Metadata) -> Stream:
-        """Begin a call that only answers."""
+        """Open a call with one request and a stream of responses."""
         del metadata
         return self._begin(method, request)
 
     def interrupt(self) -> None:
-        """(any thread) End the query that runs."""
+        """Interrupt the running query. Thread-safe."""
         self._interrupted = self._reading
         if self._interrupted is not None:
             self._interrupted.cancel()
 
     async def pause(self, seconds: float) -> None:
-        """Block for so long."""
+        """Block the calling thread for ``seconds``."""
         time.sleep(seconds)  # noqa: ASYNC251 - the caller's thread has no event loop of ours
 
     async def close(self) -> None:
-        """Do nothing: there is no connection."""
+        """Do nothing, because this transport has no connection to close."""
 
     def _begin(self, method: Method, request: Message | None) -> InsideStream:
         stream = InsideStream(partial(self._wait, reads=method in READS))
@@ -197,14 +196,17 @@ class InsideWire:
         try:
             return self._member.submit(work)
         except ServerStopped:
-            # No other server can be asked, so this one is not to be tried again.
+            # There is no other server, so use a code that is not retried.
             why = ELSEWHERE if self._member.is_elsewhere else "the member has stopped"
             raise CallFailed("FAILED_PRECONDITION", why) from None
 
     async def _wait(
         self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, *, reads: bool = False
     ) -> T:
-        """Return the result of ``work``; it is cancelled if the caller does not wait for it."""
+        """Run ``work`` on the member's loop and return its result.
+
+        Cancel it if the wait ends early.
+        """
         future = self._submit(work)
         if reads:
             self._reading = future
@@ -229,10 +231,10 @@ class InsideWire:
 
 
 class AsyncInsideWire(InsideWire):
-    """The same for an event loop of the application's, which goes on meanwhile."""
+    """An in-process transport for asyncio, which does not block the application's event loop."""
 
     async def pause(self, seconds: float) -> None:
-        """Sleep for so long."""
+        """Suspend the calling task for ``seconds``."""
         await asyncio.sleep(seconds)
 
     async def _result(self, future: PendingCall[T], timeout_s: float | None) -> T:
@@ -250,7 +252,10 @@ class AsyncInsideWire(InsideWire):
 
 
 class InsideSession(Session):
-    """Most reads outside a transaction run in the caller's thread; all else goes to the member."""
+    """A session that runs most reads outside a transaction directly in the caller's thread.
+
+    All other statements go to the member through the in-process transport.
+    """
 
     def __init__(self, settings: Settings, member: MemberThread) -> None:
         super().__init__(settings, Servers(settings, lambda _address: InsideWire(member)))
@@ -260,7 +265,7 @@ class InsideSession(Session):
         self.lending = Lending()
 
     async def execute(self, sql: str, values: Values, consistency: str | None = None) -> Rows:
-        """Run one statement once."""
+        """Run one statement, directly if it is an eligible read and through the member otherwise."""
         wanted = consistency or self.settings.consistency
         if not (type(values) in PLAINS and wanted in HERE and self._reads_here(sql, wanted)):
             return await super().execute(sql, values, consistency)
@@ -282,8 +287,8 @@ class InsideSession(Session):
         return await super().execute(sql, values, consistency)
 
     async def _look(self, sql: str, values: Values) -> Found | None:
-        """Return the answer if it can be had here, where the program's own functions are."""
-        names, kept = self.lending.names, self.kept.asked_by(sql)  # a view may ask for what is kept
+        """Run a query in this thread, with the program's Python functions. None if that fails."""
+        names, kept = self.lending.names, self.kept.asked_by(sql)  # a view may read the counters
         known = ANYBODYS if kept is None else state(kept)
         if not names or names.isdisjoint(map(str.lower, sqltext.token_texts(sql))):
             return self._read(self._name, partial(look, sql=sql, parameters=values, state=known))
@@ -293,7 +298,7 @@ class InsideSession(Session):
                 found = look(connection, sql, values, known)
                 if found is not None or self.lending.error is not None:
                     return found
-                return refusal(connection, sql, values, known)  # no server could say why
+                return refusal(connection, sql, values, known)  # no server could report this error
 
         for _ in range(LOOKS):
             found = self._read(self._name, with_functions)
@@ -304,7 +309,8 @@ class InsideSession(Session):
             if self.lending.error is not None:
                 text = "user-defined function raised exception"
                 raise OperationalError(text, ERROR, "SQLITE_ERROR") from self.lending.error
-            # The database rests, or somebody's write is on its way: the member waits for that.
+            # The database is closed, or a write is uncommitted. A read through the member waits for
+            # both.
             (await super().execute("SELECT 1", ())).close()
         return None
 
@@ -315,15 +321,15 @@ class InsideSession(Session):
             if self.isolation_level == "IMMEDIATE":
                 return False
             if self.isolation_level == "SERIALIZABLE" and wanted == "linearizable":
-                return False  # its transaction rests on the version read
+                return False  # the next transaction must know which version was read
         return statements.reads(sql) and not asks_connection(sql)
 
     def _is_newest(self) -> bool:
-        """Block until all that was acknowledged before is visible here; False if that fails."""
+        """Block until all acknowledged writes are visible on this member. Return False on failure."""
         try:
             self._member.submit(self._member.newest()).result()
         except (DqliteError, CancelledError):
-            return False  # the member has the words for it
+            return False  # the regular path reports the error
         return True
 
 
@@ -340,5 +346,5 @@ def _converted(convert: Callable[[Any], Any], sql: str, values: Values) -> Value
 
 
 def open_async_session(settings: Settings, member: MemberThread) -> Session:
-    """Return a session for the running event loop, which never waits for SQLite."""
+    """Return an asyncio session on an embedded member. It never runs SQLite on the caller's loop."""
     return Session(settings, Servers(settings, lambda _address: AsyncInsideWire(member)))

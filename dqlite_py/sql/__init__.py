@@ -1,1 +1,4 @@
-"""SQL on the databases beside etcd's; see DESIGN.md."""
+"""The server side of SQL on user databases, which are replicated alongside etcd's keyspace.
+
+See DESIGN.md in this directory.
+"""

@@ -1,7 +1,7 @@
-"""What must hold before a request is served here: the caller may, and this member is new enough.
+"""Authorization and read consistency checks that precede an SQL request.
 
-Who may read and write which database is judged as if each were a key of etcd's: see
-docs/decisions/0009. A read is linearizable, behind by at most so much, or of whatever is here.
+Each database is authorized as if it were the etcd key ``dqlite/sql/NAME``; see docs/decisions/0009.
+A read is linearizable, has bounded staleness, or is local.
 """
 
 from __future__ import annotations
@@ -23,12 +23,15 @@ PROBE = "SELECT 1"  # every released driver sends it to connect and to learn the
 
 
 def require_read(state: AuthState, caller: Caller | None, database: str) -> None:
-    """Raise UserEmpty, AuthOldRevision or PermissionDenied unless the caller may read it."""
+    """Check that the caller may read the database.
+
+    Raises UserEmpty, AuthOldRevision or PermissionDenied.
+    """
     state.require_read(caller, PREFIX + database.encode(), b"")
 
 
 def may_read(state: AuthState, caller: Caller | None, database: str) -> bool:
-    """Tell whether who may write the database sees rows of it, too."""
+    """Return whether the caller may read the database. Write-only users receive no rows."""
     try:
         require_read(state, caller, database)
     except PermissionDenied:
@@ -37,14 +40,17 @@ def may_read(state: AuthState, caller: Caller | None, database: str) -> bool:
 
 
 def require_write(state: AuthState, caller: Caller | None, database: str) -> None:
-    """Like ``require_read``, for writing; the schema is written like anything else."""
+    """Check that the caller may write the database, which includes changing its schema.
+
+    Raises the same errors as ``require_read_permission``.
+    """
     state.require_write(caller, PREFIX + database.encode(), b"")
 
 
 def require_query(state: AuthState, caller: Caller | None, request: pb.QueryRequest) -> None:
-    """Like ``require_read``, but a write-only user may send the drivers' connection probe.
+    """Check that the caller may run a query. A write-only user may run only the connection probe.
 
-    The probe reads no table. It returns the database's version, as every write does.
+    The probe reads no table. It reveals only the database's version, which every write returns too.
     """
     is_probe = request.statement.sql == PROBE and not request.more
     if is_probe and not may_read(state, caller, request.database):
@@ -56,7 +62,11 @@ def require_query(state: AuthState, caller: Caller | None, request: pb.QueryRequ
 def write_grant(
     book: AuthBook, caller: Caller | None, database: str, on_revoked: Callable[[], None]
 ) -> Grant:
-    """Return the grant of a write that was just authorized; it covers reading if that was too."""
+    """Return a grant that calls ``on_revoked`` if the caller loses the permissions for a write.
+
+    The write must have been authorized just before. If the caller may also read the database,
+    losing the read permission revokes the grant too.
+    """
     reads = may_read(book.state, caller, database)
 
     def require(state: AuthState, current: Caller | None) -> None:
@@ -68,16 +78,17 @@ def write_grant(
 
 
 def packed_caller(packed: Any) -> Caller | None:
-    """Return who called the member that passed a request on."""
+    """Decode the caller's identity from a request that another member has forwarded."""
     return None if packed is None else Caller(str(packed[0]), int(packed[1]))
 
 
 async def own_write_applied(replica: ReplicaPort, index: int, timeout_s: float) -> None:
-    """Return when a client that reads here afterwards, even locally, sees what it has written.
+    """Wait until this member has applied entry ``index``, so that a client can read its own write.
 
-    Or after ``timeout_s``: it is committed and its result known; only this member lags.
+    This holds even for local reads. After ``timeout_s`` the function returns without an error: the
+    write is committed and its result is known, and only this member lags.
     """
-    if index <= replica.applied_index:  # as on the leader
+    if index <= replica.applied_index:  # always true on the leader
         return
     try:
         async with asyncio.timeout(timeout_s):
@@ -87,20 +98,23 @@ async def own_write_applied(replica: ReplicaPort, index: int, timeout_s: float) 
 
 
 class Freshness:
-    """Remembers since when nothing can be missing here, so that bounded reads seldom ask."""
+    """Read barriers for one member, with a record of when the last successful one started.
+
+    A read with bounded staleness needs no barrier of its own if the last one is recent enough.
+    """
 
     def __init__(self, replica: ReplicaPort, now_s: Callable[[], float]) -> None:
         self._replica = replica
         self._now_s = now_s
-        self._as_of_s = -math.inf  # what was acknowledged before is visible on this member
+        self._as_of_s = -math.inf  # writes acknowledged before this time are visible here
 
     async def newest(self) -> None:
-        """Return when everything acknowledged before the call is visible here."""
+        """Wait until this member has applied every write that was acknowledged before the call."""
         asked_s = self._now_s()
         await self._replica.barrier()
         self._as_of_s = max(self._as_of_s, asked_s)
 
     async def behind_at_most(self, staleness_s: float) -> None:
-        """Return when everything acknowledged ``staleness_s`` before the call is visible here."""
+        """Wait until this member has applied every write acknowledged over ``staleness_s`` ago."""
         if self._now_s() - self._as_of_s > staleness_s:
             await self.newest()

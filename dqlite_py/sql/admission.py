@@ -1,7 +1,7 @@
-"""Admission control: the memory that all SQL requests and results of a member may hold together.
+"""Admission control: limits on the memory that all SQL requests and results of a member hold.
 
-Each limit is a ``FairQuota``, so a tenant that reaches it leaves room for the others. None of this
-memory is shared with etcd's API.
+Each limit is a ``FairQuota``, so a tenant that reaches its share leaves capacity for the other
+tenants. None of this memory is shared with etcd's API.
 """
 
 from __future__ import annotations
@@ -17,15 +17,18 @@ from dqlite_py.loop.tenants import FairQuota, Tenant
 
 REQUESTS_BYTES = 48 << 20
 REQUEST_OVERHEAD_BYTES: Final = 16 << 10
-"""Charged for each request. It also keeps the requests that a member forwards to the leader at
-3,072, which leaves a quarter of ``TransportLimits.calls_in_flight`` to etcd's writes."""
-WRITE_RESULTS_BYTES = 32 << 20  # waiting for their commit
-BUFFERED_ROWS_BYTES = 16 << 20  # beyond it, rows wait for their clients in files
+"""The memory charged for each request in addition to its size.
+
+It also limits the requests that a member forwards to the leader to 3,072, which leaves a quarter of
+the peer transport's concurrent calls to etcd's writes.
+"""
+WRITE_RESULTS_BYTES = 32 << 20  # results of writes that wait for their commit
+BUFFERED_ROWS_BYTES = 16 << 20  # further rows are spooled to files
 UNSPOOLED_ROWS_BYTES = 16 << 20  # large chunks that were read back from these files
-SMALL_RESULT_BYTES: Final = 16 << 10  # covered by the overhead of its request
+SMALL_RESULT_BYTES: Final = 16 << 10  # covered by the request's overhead
 MAX_FEEDS = 4096
 _UNASSIGNED: Final = (None, UNIDENTIFIED)
-STREAMS_BUDGET_S: Final = 0.0005  # of each iteration of the loop, for sending rows and changes
+STREAMS_BUDGET_S: Final = 0.0005  # per event loop iteration, for sending rows and changes
 
 
 def tenant_of(caller: Caller | None, database: str) -> Tenant:
@@ -34,19 +37,22 @@ def tenant_of(caller: Caller | None, database: str) -> Tenant:
 
 
 def mark_connection(caller: Caller | None, database: str) -> None:
-    """Record that the current client connection carries SQL, so that it yields to etcd clients."""
+    """Assign the current client connection to an SQL tenant, so that it yields to etcd clients."""
     client = ASKER.get()
     if isinstance(client, Client) and client.tenant in _UNASSIGNED:
         client.set_tenant(tenant_of(caller, database).name)
 
 
 class Ticket:
-    """An admitted request. Release it by ``with`` or ``close``. Event loop only."""
+    """An admitted request's share of a quota. Release it with ``with`` or ``close``.
+
+    Event loop only.
+    """
 
     __slots__ = ("_amount", "_quota", "tenant")
 
     def __init__(self, quota: FairQuota, tenant: Tenant, amount: int) -> None:
-        """Raises TooManyRequests if the tenant has used up its share."""
+        """Take ``amount`` from the quota. Raises TooManyRequests if the tenant's share is used up."""
         quota.take(tenant, amount)
         self._quota, self.tenant, self._amount = quota, tenant, amount
 
@@ -64,9 +70,9 @@ class Ticket:
 
 
 class ResultMemory:
-    """The memory that one request's results hold. Thread-safe.
+    """An account of the memory that the results of one request hold. Thread-safe.
 
-    Small results are not charged, so they never fail or need the disk.
+    Small results are not charged to the quota, so they never fail and never need the disk.
     """
 
     __slots__ = ("_charged_bytes", "_held_bytes", "_is_closed", "_lock", "_quota", "_tenant")
@@ -90,14 +96,14 @@ class ResultMemory:
             return True
 
     def require(self, size_bytes: int) -> None:
-        """Reserve memory for the request's only result; raise TooManyRequests if there is none."""
+        """Reserve memory for the request's only result. Raises TooManyRequests if none is free."""
         if size_bytes > SMALL_RESULT_BYTES:
             self.release_all()  # a batch may run a request again
             if not self.try_add(size_bytes):
                 raise TooManyRequests
 
     def release(self, size_bytes: int) -> None:
-        """Release a part of the memory."""
+        """Release ``size_bytes`` of the reserved memory."""
         with self._lock:
             self._held_bytes = max(0, self._held_bytes - size_bytes)
             freed_bytes = self._charged_bytes - max(0, self._held_bytes - SMALL_RESULT_BYTES)
@@ -106,11 +112,11 @@ class ResultMemory:
                 self._quota.give_back(self._tenant, freed_bytes)
 
     def release_all(self) -> None:
-        """Release all of the memory."""
+        """Release all reserved memory."""
         self.release(self._held_bytes)
 
     def close(self) -> None:
-        """Release all of the memory, and refuse a thread that is still at work any more of it."""
+        """Release all reserved memory, and refuse further charges by a thread that still runs."""
         with self._lock:
             self._is_closed = True
         if self._charged_bytes:
@@ -118,7 +124,7 @@ class ResultMemory:
 
 
 class Admission:
-    """The quotas of one member. Event loop only."""
+    """The quotas for the SQL requests, results and change feeds of one member. Event loop only."""
 
     def __init__(self) -> None:
         self.requests = FairQuota(REQUESTS_BYTES)
@@ -135,7 +141,7 @@ class Admission:
         return Ticket(self.requests, tenant_of(caller, database), amount)
 
     def admit_feed(self, caller: Caller | None, database: str) -> Ticket:
-        """Admit a change feed. Raises TooManyRequests."""
+        """Admit a change feed. Raises TooManyRequests if the tenant has too many open feeds."""
         return Ticket(self.feeds, tenant_of(caller, database), 1)
 
     def memory_for_write(self, tenant: Tenant) -> ResultMemory:

@@ -1,7 +1,7 @@
-"""When each table was last written, so that only who has read that one is refused.
+"""The last write index of each table, for optimistic conflict detection.
 
-The leader knows it of what it has executed itself. All that came before counts as written when it
-began to lead.
+The leader tracks only the writes that it has executed itself. It treats every table as written at
+the moment when its leadership began.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from dqlite_py.sqlite.touched import NONE, Tables, overlap
 
 
 def tables(read: pb.Read) -> Tables:
-    """Return what the client has read: every table if it does not say."""
+    """Return the tables that a client has read, or None (all tables) if it names none."""
     return frozenset(read.tables) or None
 
 
 class Changes:
-    """The entries of the log that wrote last: each table, and every table at once."""
+    """The index of the log entry that last wrote each table of one database."""
 
     def __init__(self) -> None:
         self._all = 0
@@ -26,20 +26,23 @@ class Changes:
         self._newest = 0
 
     def begin(self, index: int) -> None:
-        """Nothing is known of what was written up to entry ``index``."""
+        """Forget the history, and treat every table as last written by entry ``index``."""
         self._last.clear()
         self._all = self._newest = index
 
     def written(self, index: int, changed: Tables) -> None:
-        """Entry ``index`` has changed these tables."""
+        """Record that entry ``index`` has written the tables ``changed`` (None means all)."""
         if changed is None:
-            self.begin(index)  # that may have dropped tables, too
+            self.begin(index)  # the entry may also have dropped tables
         elif changed:
             self._last.update(dict.fromkeys(changed, index))
             self._newest = index
 
     def hold(self, reads: Iterable[pb.Read], present: Tables = NONE) -> bool:
-        """Tell whether none of what was read has been written since; ``present`` is just now."""
+        """Return whether no table in ``reads`` has been written since the client read it.
+
+        ``pending`` holds the tables that earlier requests of the current batch have written.
+        """
         for read in reads:
             wanted, seen = tables(read), read.version // 2
             if overlap(wanted, present) or self._all > seen:

@@ -1,8 +1,8 @@
-"""Whose clients are still there: the leader asks the member that a transaction comes from.
+"""Detection of transactions whose clients have disconnected from another member.
 
-A member that is lost takes its clients along, and says nothing. Others would wait for their
-transactions, open ones and those in the queue, as long as for one whose client thinks. So whoever
-has waited a moment looks whether there still is a client. A slow one is there.
+When a member fails, its clients disappear without notice. Their transactions, open or queued, would
+block other writers until the idle timeout. So while a writer is waiting, the leader polls the
+member that each transaction came through. A client that is merely slow counts as connected.
 """
 
 from __future__ import annotations
@@ -17,30 +17,32 @@ from dqlite_py.errors import DqliteError, PeerUnreachable
 from dqlite_py.replica.contract import ReplicaPort
 
 PRESENT: Final = "sql.present"
-LOOK_S: Final = 0.25  # between two looks
-LOST_S: Final = 1.0  # a member that can not be reached for so long has lost its clients
+LOOK_S: Final = 0.25
+LOST_S: Final = 1.0  # the clients of a member unreachable this long count as gone
 _ANSWER_S: Final = 1.0
-_RANDOM_BYTES: Final = 16  # all that a number has from older members
+_RANDOM_BYTES: Final = 16  # IDs from older members have only this part
 _MEMBER_BYTES: Final = 8
 
 
 class Clients:
-    """Who has a transaction through this member, and a way to ask others the same."""
+    """The transactions whose clients are connected to this member, and a query for other members'."""
 
     def __init__(self, replica: ReplicaPort, new_id: Callable[[int], bytes]) -> None:
-        """``new_id`` returns so many random bytes."""
+        """``new_id(n)`` returns ``n`` random bytes."""
         self._replica = replica
         self._new_id = new_id
         self._here: set[bytes] = set()
         replica.register_call(PRESENT, self._answer)
 
     def number(self) -> bytes:
-        """Return a new number for a transaction, which says through which member it comes."""
+        """Return a new transaction ID, which includes the ID of this member."""
         member_id = self._replica.member_id.to_bytes(_MEMBER_BYTES, "big")
         return self._new_id(_RANDOM_BYTES) + member_id
 
     def set_present(self, number: bytes, present: bool) -> None:
-        """Say whether the client of this transaction waits for an answer, or may ask for more."""
+        """Record whether a transaction's client is waiting for a response or may send more
+        requests.
+        """
         (self._here.add if present else self._here.discard)(number)
 
     async def _answer(self, payload: bytes) -> bytes:
@@ -48,12 +50,12 @@ class Clients:
         return packed
 
     def member_of(self, number: bytes) -> int:
-        """Return through which other member a transaction comes; 0 for this one, or if unknown."""
+        """Return the ID of the member that a transaction came through; 0 for this one or unknown."""
         member_id = int.from_bytes(number[_RANDOM_BYTES:], "big")
         return 0 if member_id == self._replica.member_id else member_id
 
     async def left(self, member_id: int, numbers: Sequence[bytes]) -> list[bytes]:
-        """Return the transactions of ``member_id`` whose clients are known to be gone."""
+        """Return those of a member's transactions whose clients are known to have disconnected."""
         payload = msgpack.packb(numbers)
         for _ in range(round(LOST_S / LOOK_S)):
             try:
@@ -61,7 +63,7 @@ class Clients:
             except PeerUnreachable:
                 await asyncio.sleep(LOOK_S)
             except DqliteError:
-                return []  # too slow, or the connection broke: look again later
+                return []  # a timeout or a broken connection: the next poll retries
             else:
                 there = msgpack.unpackb(answer)
                 return [one for one, is_there in zip(numbers, there, strict=True) if not is_there]
@@ -69,9 +71,10 @@ class Clients:
 
 
 class Looking:
-    """Calls ``look`` again and again while a ``with`` of it takes longer than a moment.
+    """A context manager that calls ``poll`` periodically while any of its blocks is still waiting.
 
-    Most take less, and come by the thousand: one timer is for all of them. Event loop only.
+    Most blocks finish before the first poll is due, and there are thousands per second, so all of
+    them share one timer. Event loop only.
     """
 
     def __init__(self, look: Callable[[], Awaitable[None]]) -> None:
@@ -81,13 +84,13 @@ class Looking:
         self._task: asyncio.Task[None] | None = None
 
     def __enter__(self) -> None:
-        """Something begins to wait."""
+        """Register a waiter, and start the timer if it is not running."""
         self._waiting += 1
         if self._timer is None and self._task is None:
             self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._begin)
 
     def __exit__(self, *_: object) -> None:
-        """It waits no more. Raises what ``look`` did."""
+        """Unregister a waiter. The last one stops the polling and raises its exception, if any."""
         self._waiting -= 1
         if not self._waiting and self._task is not None:
             task, self._task = self._task, None

@@ -1,4 +1,4 @@
-"""Classifies the statements of a transaction, so that a full disk still admits deletions."""
+"""Classification of a transaction's statements, so that a full disk still admits deletions."""
 
 from __future__ import annotations
 
@@ -23,15 +23,18 @@ _HAS_DELETE_TRIGGER: Final = """SELECT EXISTS(SELECT 1 FROM sqlite_schema
 
 
 class SqlIntent:
-    """The ``replica.contract.WriteIntent`` of one database. Writer thread only."""
+    """A record of whether the current transaction may add data to its database, or only deletes.
+
+    It implements the replica's ``WriteIntent`` protocol. Writer thread only.
+    """
 
     def __init__(self, *, has_quota: bool) -> None:
         self.has_quota = has_quota
         self.is_limited = True
         self._has_added = False  # an earlier statement of the transaction may have added data
-        self._may_add = False  # the latest statement may
+        self._may_add = False  # the latest statement may add data
         self._statements: Statements | None = None
-        self._stored_bytes = 0  # of idempotency records when the transaction began
+        self._stored_bytes = 0  # size of the idempotency records when the transaction began
         # Facts about the schema, valid while its token is the same.
         self._schema: int | None = None
         self._has_delete_trigger = self._logs_changes = False
@@ -73,7 +76,7 @@ class SqlIntent:
             self._may_add = _ADDS_NOTHING.match(sql) is None
 
     def ended(self, *, writes: bool) -> None:
-        """The statement has succeeded; without ``writes`` it was a query."""
+        """Record that the statement has succeeded. ``writes`` is false if it was a query."""
         self._may_add &= writes
 
     def _read_schema(self, session: Session) -> None:

@@ -17,10 +17,10 @@ import msgpack
 from dqlite_py.records import dataclass
 from dqlite_py.sqlite.missing import MissingFromSchema
 
-Connection: TypeAlias = Any  # of apsw, whose rows have any type
+Connection: TypeAlias = Any  # an apsw connection, whose rows are untyped
 
-MAX_RECORD_BYTES: Final = 16 << 20  # of all records, with their small responses
-MAX_RESPONSE_BYTES: Final = 8 << 20  # of all other responses
+MAX_RECORD_BYTES: Final = 16 << 20  # total of all records, including small responses
+MAX_RESPONSE_BYTES: Final = 8 << 20  # total of all other responses
 SMALL_RESPONSE_BYTES: Final = 256
 SIZE_STEP_BYTES: Final = 64  # small responses are counted in multiples of this
 SEQUENCE_DIGITS: Final = 16
@@ -29,16 +29,17 @@ EVICTED: Final = b"evicted"  # replaces the fingerprint when a response is evict
 _LARGE_RESPONSE_BYTES: Final = 16 << 10
 _RECORD_OVERHEAD_BYTES: Final = 56  # the fingerprint, the entry and the headers of two cells
 _MAX_COMMIT_KEY_CHARACTERS: Final = 80  # the drivers' keys are shorter
-# One step of housekeeping stays well below 4 MiB of pages: after a larger transaction, a cluster
-# can no longer go back to the first release.
+# One cleanup step stays well below 4 MiB of pages, because after a larger transaction a cluster can
+# no longer be downgraded to the first release.
 _STEP_RECORDS: Final = 200
 _STEP_PAGES: Final = 288
 _POINTER_BYTES: Final = 5  # for each page; see "Pointer Map Pages" in the SQLite file format
 _SEQUENCED: Final = re.compile(r"[^:]*:seq:")
 
-# Two rows are not records. "floor" has the floor of all keys as its entry, because earlier releases
-# take the lowest entry for that. "state" has an entry that they never expire, the highest floor in
-# its column sha256 for the trigger, and no owner after one of them has written.
+# Two rows are not records. The row "floor" holds the minimum valid index for all keys in its column
+# `entry`, because earlier releases take the lowest entry as that minimum. The row "state" has an
+# entry that those releases never expire. Its column sha256 holds the highest minimum of any pool,
+# for the trigger, and its owner is NULL after an earlier release has written.
 _SCHEMA: Final = """
     CREATE TABLE IF NOT EXISTS _dqlite_requests(key TEXT PRIMARY KEY, entry INTEGER NOT NULL,
         sha256 BLOB NOT NULL, response BLOB NOT NULL, owner TEXT) WITHOUT ROWID;
@@ -66,18 +67,18 @@ _PAGES: Final = """SELECT sum(pageno) FROM dbstat WHERE aggregate = TRUE
 
 
 def is_sequenced(key: str) -> bool:
-    """Return whether a key is marked as naming a client and a sequence number."""
+    """Return whether an idempotency key has the form with a client ID and a sequence number."""
     return _SEQUENCED.match(key) is not None
 
 
 def client_range(key: str) -> tuple[str, str]:
-    """Return the exclusive bounds of all keys of the client that made a sequenced key."""
+    """Return the exclusive lower and upper bounds of all keys of a sequenced key's client."""
     prefix = key[:-SEQUENCE_DIGITS]
     return prefix, prefix + "~"
 
 
 class PoolId(NamedTuple):
-    """Identifies records or responses that are counted and evicted together."""
+    """The identity of a pool: records or responses that are counted and evicted together."""
 
     content: str  # "records", "responses" or "large responses"
     sequenced: bool
@@ -85,7 +86,7 @@ class PoolId(NamedTuple):
 
 
 class Record(NamedTuple):
-    """The properties of a row that determine its size and its pools."""
+    """The properties of an idempotency record that determine its size and its eviction pools."""
 
     key: str
     entry: int  # the last entry that had changed the database when the request ran
@@ -94,10 +95,11 @@ class Record(NamedTuple):
     owner: str  # the user; empty if it is unknown or authentication was off
 
     def sizes(self) -> dict[PoolId, int]:
-        """Return how many bytes the record adds to which pools.
+        """Return the number of bytes that this record adds to each eviction pool.
 
-        A commit belongs to no pool and is never evicted, because a leader of an earlier release
-        would report it as not committed. A log entry holds one commit, so expiry bounds them.
+        The record of an interactive commit belongs to no pool and is never evicted, because a
+        leader of an earlier release would then report the transaction as not committed. A log entry
+        holds at most one such commit, so expiry bounds their number.
         """
         if not self.fingerprint_bytes and len(self.key) <= _MAX_COMMIT_KEY_CHARACTERS:
             return {}
@@ -120,28 +122,31 @@ class _Pool:
 
 @dataclass(slots=True)
 class KeyTable:
-    """The table as one transaction on the writer sees it. Valid for one request."""
+    """The idempotency table and its size accounting, as the current write transaction sees them.
+
+    An instance is valid for one request.
+    """
 
     session: Connection
     floor: int = 0  # records with a lower entry may have expired
-    size_bytes: int = 0  # of the pages of the table and its index
-    freed_pages: int = 0  # that records have left, and that are still part of the file
-    next_expiry: int = 0  # the entry from which to look for expired records again
+    size_bytes: int = 0  # size of the pages of the table and its index
+    freed_pages: int = 0  # pages that records have freed but the file still contains
+    next_expiry: int = 0  # the log index at which expiry is due again
     pools: dict[PoolId, _Pool] = field(default_factory=dict)
     page_bytes: int = 4096
 
     @property
     def file_bytes(self) -> int:
-        """How much the table adds to the file: its pages, and their entries in pointer maps."""
+        """The bytes that the table adds to the file: its pages and their pointer map entries."""
         return self.size_bytes + self.size_bytes // self.page_bytes * _POINTER_BYTES
 
     # --- loading and saving ---------------------------------------------------------------------
     @classmethod
     def peek(cls, session: Connection) -> tuple[KeyTable, bool]:
-        """Return the saved accounting, and whether it is up to date. Writes nothing."""
+        """Return the table with its saved accounting, and whether that is current. Writes nothing."""
         try:
             rows = session.execute(_STATE).fetchall()
-        except MissingFromSchema:  # there is no table yet, or it is that of an earlier release
+        except MissingFromSchema:  # the table is missing or has an earlier release's schema
             rows = []
         if not rows:
             return cls(session), False
@@ -153,14 +158,14 @@ class KeyTable:
 
     @classmethod
     def load(cls, session: Connection, kept_entries: int) -> KeyTable:
-        """Return the table; create it, or adopt what an earlier release has written, if needed."""
+        """Return the table, after creating it or migrating an earlier release's rows if needed."""
         table, is_current = cls.peek(session)
         if not is_current:
             table.adopt(kept_entries)
         return table
 
     def adopt(self, kept_entries: int) -> None:
-        """Complete the schema, and count all records."""
+        """Create the missing parts of the table's schema, and recount all records."""
         self.session.execute(_SCHEMA)
         columns = self.session.execute("PRAGMA table_info(_dqlite_requests)").fetchall()
         if "owner" not in (column[1] for column in columns):
@@ -213,9 +218,9 @@ class KeyTable:
         self.session.execute(replace, (self.floor,))
 
     def floor_for(self, sequenced: bool | None, user: str) -> int:
-        """Return the entry below which a record for such a key of ``user`` may be gone.
+        """Return the log index below which records of this kind of key and user may be missing.
 
-        ``sequenced`` None stands for both kinds of keys, and an empty ``user`` for all users.
+        If ``sequenced`` is None, both kinds of keys count. If ``user`` is empty, all users count.
         """
         floor = self.floor
         for name, pool in self.pools.items():
@@ -226,7 +231,10 @@ class KeyTable:
 
     # --- adding a record ------------------------------------------------------------------------
     def put(self, key: str, entry: int, fingerprint: bytes, response: bytes, owner: str) -> None:
-        """Add a record in place of its client's previous one, and evict as much as it adds."""
+        """Add a record, which replaces the previous one of the same client if the key is sequenced.
+
+        If a size limit is exceeded, about as many bytes are evicted as the new record adds.
+        """
         pages_before = self._used_pages()
         if is_sequenced(key):
             newest = _RECORDS + "AND key > ? AND key < ? ORDER BY key DESC LIMIT 1"
@@ -250,9 +258,9 @@ class KeyTable:
         self.session.execute("DELETE FROM _dqlite_requests WHERE key = ?", (record.key,))
         self._count(record, -1)
 
-    # --- housekeeping ---------------------------------------------------------------------------
+    # --- cleanup ----------------------------------------------------------------------------------
     def tidy(self, newest: int, kept_entries: int) -> None:
-        """Do one bounded step of the expiry, eviction and shrinking that is due, if any."""
+        """Run one bounded step of expiry, eviction and file shrinking, if any of them is due."""
         expires = newest >= self.next_expiry
         is_over = self._excess_bytes(records=True) > 0 or self._excess_bytes(records=False) > 0
         if not (expires or is_over or self.freed_pages):
@@ -269,14 +277,15 @@ class KeyTable:
         self._save()
 
     def tidy_soon(self) -> None:
-        """Make expiry and the measurement of pages due at once."""
+        """Make the next cleanup step expire old records and measure the table's pages again."""
         self.next_expiry = 0
         self._save()
 
     def _expire(self, before: int) -> bool:
-        """Delete some of the records older than an entry; return whether none is left.
+        """Delete one batch of records older than entry ``before``; return whether none remain.
 
-        The newest of them stay: their own entry came later, possibly just now.
+        The newest of these records are retained. A record stores the index of the entry before its
+        request, so the request itself may have been committed much later, possibly just now.
         """
         rows = self.session.execute(_RECORDS + _EXPIRED, (before, _STEP_RECORDS))
         expired = [Record(*row) for row in rows]

@@ -1,11 +1,12 @@
-"""Idempotency keys: a request that is repeated under the same key takes effect once (rule 11).
+"""Idempotency keys: a request that is retried under the same key takes effect only once.
 
-The record of a request is written in the same savepoint as its effect. A key begins with a version
-of the database that its client knew before it first sent the request, so a key whose record may
-have been deleted is recognized by its age, and refused.
+The record of a request is written in the same savepoint as its effect (invariant "atomic
+idempotency keys"). A key begins with a version of the database that the client knew before it first
+sent the request. A key whose record may have been deleted is therefore recognized by its age, and
+refused.
 
 A sequenced key, ``VERSION:seq:CLIENT:NUMBER``, replaces the previous record of its client. Any
-other key has a record of its own. ``key_table`` bounds the size of all records.
+other key has a record of its own. ``idempotency_table`` bounds the total size of the records.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from dqlite_py.sqlite.missing import MissingFromSchema
 
 KEPT_ENTRIES: Final = 100_000  # the same in all releases: each relies on the others' expiry
 RESPONSE_BYTES_MAX: Final = 1 << 20
-VERSION_DIGITS_MAX: Final = 20  # Python reads no number of thousands of digits
+VERSION_DIGITS_MAX: Final = 20  # int() refuses strings with thousands of digits
 
 _SEQUENCED: Final = re.compile(r"[0-9]{1,20}:seq:[0-9a-f]{32}:[0-9a-f]{16}")
 _RECORD: Final = "SELECT key, entry, sha256, response, owner FROM _dqlite_requests WHERE key = ?"
@@ -34,32 +35,32 @@ _REPLACE_IN_PLACE: Final = """UPDATE _dqlite_requests
 
 
 class InvalidKey(RequestRefused):
-    """The key is malformed, or belongs to another request or another user."""
+    """The idempotency key is malformed, or belongs to another request or another user."""
 
 
 class KeyForgotten(OutcomeUnknown):
-    """The record of the key may have been deleted, so its request may or may not have run."""
+    """The idempotency key's record may have been deleted, so its request may or may not have run."""
 
 
 class ResponseEvicted(KeyForgotten):
-    """A request has run under the key, but its response is no longer stored."""
+    """A request has run under the idempotency key, but its response is no longer stored."""
 
 
 def owner(state: AuthState, caller: Caller | None) -> str:
-    """Return the name of the user that a caller's records belong to; empty if there is none."""
+    """Return the user name that owns a caller's idempotency records; empty if auth is off."""
     return caller.name if state.enabled and caller is not None else ""
 
 
 def fingerprint(request: bytes) -> bytes:
-    """Return a digest that distinguishes the request from others under the same key."""
+    """Return a digest of a request, to detect a different request that reuses the same key."""
     return sha256(request).digest()
 
 
 def find(session: Connection, key: str, wanted: bytes, user: str = "") -> tuple[int, bytes] | None:
-    """Return the entry on which the request with this key ran and its response; None if it is new.
+    """Look up an idempotency key. Return None if its request has not run yet.
 
-    ``wanted`` is the request's fingerprint, and ``user`` is empty if authentication is off.
-    Raises InvalidKey or KeyForgotten.
+    Otherwise return the index of the last entry before the request ran, and the stored response.
+    ``user`` is empty if authentication is off. Raises InvalidKey or KeyForgotten.
     """
     version, colon, _ = key.partition(":")
     if not colon or not version.isdecimal() or len(version) > VERSION_DIGITS_MAX:
@@ -93,12 +94,12 @@ def find(session: Connection, key: str, wanted: bytes, user: str = "") -> tuple[
 def _lookup(session: Connection, key: str, *, sequenced: bool) -> list[Any] | None:
     """Return the record of a key, or the newest record of its client; None if there is no table.
 
-    ``store`` creates the table, after the quota has been checked.
+    ``store_record`` creates the table, after the quota has been checked.
     """
     query = (_NEWEST_OF_CLIENT, key_table.client_range(key)) if sequenced else (_RECORD, (key,))
     try:
         return list(session.execute(*query))
-    except MissingFromSchema:  # there is no table yet, or it is that of an earlier release
+    except MissingFromSchema:  # the table is missing or has an earlier release's schema
         return list(session.execute(*query)) if adopt(session) else None
 
 
@@ -112,10 +113,10 @@ def store(
     *,
     tidies: bool = True,
 ) -> None:
-    """Record a request that ``find`` has reported as new, in the same transaction.
+    """Record a request that ``find_record`` has reported as new, in the same transaction.
 
-    ``newest`` is the index of the last entry that changed the database. ``tidies`` adds a step of
-    housekeeping, which is meant to happen once per log entry.
+    ``last_index`` is the index of the last entry that changed the database. ``run_cleanup`` adds
+    one cleanup step, which should happen once per log entry.
     """
     record = key, newest, wanted, response, user
     table = None
@@ -127,7 +128,10 @@ def store(
 
 
 def _replace_in_place(session: Connection, record: tuple[str, int, bytes, bytes, str]) -> bool:
-    """Overwrite the record with the preceding number if it counts for the same size."""
+    """Overwrite the client's previous record if both have the same accounted size.
+
+    Return whether the record was replaced. This fast path leaves the table's accounting unchanged.
+    """
     key, size_bytes, step_bytes = record[0], len(record[3]), key_table.SIZE_STEP_BYTES
     if size_bytes > key_table.SMALL_RESPONSE_BYTES or not key_table.is_sequenced(key):
         return False
@@ -143,7 +147,7 @@ def _replace_in_place(session: Connection, record: tuple[str, int, bytes, bytes,
 
 
 def adopt(session: Connection) -> bool:
-    """Take over what a leader of an earlier release has written; return whether a table exists."""
+    """Migrate the records that an earlier release has written; return whether the table exists."""
     if not session.execute(
         "SELECT 1 FROM sqlite_schema WHERE name = '_dqlite_requests'"
     ).fetchall():
@@ -153,11 +157,11 @@ def adopt(session: Connection) -> bool:
 
 
 def before_copy(session: Connection) -> None:
-    """Have the next write measure the table again: a copy of its rows occupies fewer pages."""
+    """Make the next write measure the table again, because a copy of its rows needs fewer pages."""
     if adopt(session):
         KeyTable.load(session, KEPT_ENTRIES).tidy_soon()
 
 
 def stored_bytes(session: Connection) -> int:
-    """Return the size of the pages that hold records. They do not count against the quota."""
+    """Return the size of the pages that hold idempotency records, which the quota excludes."""
     return KeyTable.peek(session)[0].file_bytes

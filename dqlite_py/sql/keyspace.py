@@ -1,6 +1,8 @@
-"""etcd's keyspace, leases and members as tables for SQL: what is committed, and may be read.
+"""Read-only SQL tables over etcd's keys, leases and members.
 
-Keys and values are text where they are UTF-8, else blobs; ``json`` has the value if it is JSON.
+The tables show only committed data that the caller may read. Keys and values are text if they are
+valid UTF-8, and blobs otherwise. The column ``json`` holds the value if that is a JSON object or
+array.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from dqlite_py.sqlite.statements import Row, Value
 from dqlite_py.system.time_slices import wait_for_slice
 
 T = TypeVar("T")
-KEYSPACE: Final = "etcd"  # the name of that database
+KEYSPACE: Final = "etcd"  # the database name under which clients query these tables
 MayRead = Callable[[bytes], bool]
 
 _NONE: Mapping[str, str] = MappingProxyType({})
@@ -45,7 +47,7 @@ _IS_LIVE = """ AND entry.id & 1 = 0 AND NOT EXISTS(SELECT 1 FROM revisions AS ne
 
 
 class KeyspaceTables:
-    """Runs queries over the committed state of etcd's database on this member."""
+    """The runner of SQL queries over the committed state of etcd's keyspace on this member."""
 
     def __init__(self, replica: ReplicaPort, machine: EtcdMachine) -> None:
         self._replica = replica
@@ -58,9 +60,11 @@ class KeyspaceTables:
         state: AuthState,
         caller: Caller | None,
     ) -> tuple[T, int]:
-        """Run ``query`` with the tables as the caller may see them; return the revision as well.
+        """Call ``query`` with the tables that the caller may see; return its result and the
+        revision.
 
-        Raises Compacted or FutureRevision for what ``kv_at`` was asked for, or RequestTimeout.
+        Raises Compacted or FutureRevision if the argument of ``kv_at`` is out of range, or
+        RequestTimeout.
         """
         state.require_user(caller)
         tenant = Tenant(caller.name if caller else "", KEYSPACE)
@@ -89,7 +93,7 @@ class KeyspaceTables:
             return await self._reader.read(run, inline=False, gated=True)
 
     async def change(self, sql: str, caller: Caller | None) -> int:
-        """Make or drop an index; return the revision, which stays as it is.
+        """Run CREATE INDEX or DROP INDEX on the keyspace, and return the unchanged revision.
 
         Raises StatementError for any other statement, NoSpace, an AuthRefusal unless the caller is
         root, or OutcomeUnknown.
@@ -101,7 +105,7 @@ class KeyspaceTables:
 
 
 class _Keys:
-    """The live keys at the committed revision."""
+    """The table ``kv``: the live keys at the committed revision."""
 
     columns: tuple[str, ...] = (
         *("key", "value", "json", "create_revision", "mod_revision", "version", "lease"),
@@ -120,7 +124,7 @@ class _Keys:
         self.indexes: Mapping[str, str] = {index.table: index.expression for index in present}
 
     def rows(self, wanted: Wanted) -> Iterator[Row]:
-        """Yield the keys that the caller may read, in order."""
+        """Yield a row for each matching key that the caller may read, in order."""
         return self._found(wanted, self._view.bound)
 
     def _found(self, wanted: Wanted, bound: int) -> Iterator[Row]:
@@ -130,7 +134,7 @@ class _Keys:
         for key, number, created, version, lease, value, *found in self._view.session.execute(
             sql, (bound, *bindings)
         ):
-            # These rows are made in Python, so SQLite's progress handler runs too seldom.
+            # These rows are produced in Python, so SQLite's progress handler runs too rarely.
             wait_for_slice(tenant)
             if stop.is_due():
                 raise ReadInterrupted
@@ -140,7 +144,7 @@ class _Keys:
                 yield (*row, *map(_indexed_text, found))
 
     def _select(self, wanted: Wanted) -> tuple[str, list[Value]]:
-        """Return the statement, whose first parameter is the bound, and its other parameters."""
+        """Return the query on etcd's tables, and its parameters after the first (the ID bound)."""
         needs_value = not wanted.columns.isdisjoint(("value", "json"))
         fields = [_FIELDS, "row.value" if needs_value else "NULL"]
         for index, expression in self.indexes.items():
@@ -151,7 +155,7 @@ class _Keys:
                 fields.append(kept(evaluated(expression, "row")) if needed else "NULL")
         listed = ", ".join(fields)
         if wanted.index:
-            # Texts are kept as bytes, and no value is of that kind: such a term is left to SQLite.
+            # The index stores text as bytes, so a comparison with a blob is left to SQLite.
             terms = [(term, value) for term, value in wanted.terms if not isinstance(value, bytes)]
             every = " AND ".join(["TRUE", *(f"entry.value {term} ?" for term, _ in terms)])
             sql = self._indexed.format(fields=listed, index=wanted.index, terms=every)
@@ -175,12 +179,12 @@ class _Keys:
 
 
 class _KeysAt(_Keys):
-    """The live keys as they were at a revision."""
+    """The table-valued function ``kv_at``: the live keys at a given revision."""
 
     parameters: tuple[str, ...] = ("revision",)
 
     def rows(self, wanted: Wanted) -> Iterator[Row]:
-        """Yield the keys; raises Compacted or FutureRevision."""
+        """Yield the keys at the requested revision. Raises Compacted or FutureRevision."""
         (revision,) = wanted.arguments
         if not isinstance(revision, int) or revision > self._view.revision:
             raise FutureRevision
@@ -190,7 +194,7 @@ class _KeysAt(_Keys):
 
 
 class _History(_Keys):
-    """Every change that has not been compacted."""
+    """The table ``kv_history``: every change of a key that has not been compacted."""
 
     columns: tuple[str, ...] = (
         *("key", "value", "json", "revision", "deleted"),
@@ -214,7 +218,7 @@ class _History(_Keys):
 
 
 class _Indexes:
-    """What users have had indexed."""
+    """The table ``indexes``: the expression indexes that users have created on the keyspace."""
 
     columns: tuple[str, ...] = ("name", "expression")
     parameters: tuple[str, ...] = ()
@@ -230,7 +234,10 @@ class _Indexes:
 
 
 class _Leases:
-    """The leases whose keys the caller may read; what is left of them only the leader knows."""
+    """The table ``leases``: the leases whose keys the caller may read.
+
+    It shows the granted TTL, because only the leader knows the remaining time.
+    """
 
     columns: tuple[str, ...] = ("id", "ttl_s")
     parameters: tuple[str, ...] = ()
@@ -250,7 +257,7 @@ class _Leases:
 
 
 class _Members:
-    """The members of the cluster; ids in hexadecimal, as etcdctl shows them."""
+    """The table ``members``. IDs are hexadecimal, as etcdctl shows them."""
 
     columns: tuple[str, ...] = ("id", "name", "peer_urls", "client_urls", "is_learner", "is_leader")
     parameters: tuple[str, ...] = ()
@@ -275,7 +282,7 @@ class _Members:
 
 
 def _text(value: bytes | None) -> Value:
-    """Return a key or value as text if it is some."""
+    """Return a key or value as text if it is valid UTF-8, and unchanged otherwise."""
     if value is None:
         return None
     try:
@@ -285,17 +292,17 @@ def _text(value: bytes | None) -> Value:
 
 
 def _indexed_text(value: Value) -> Value:
-    """Return the value of an indexed expression, whose texts come as bytes."""
+    """Return the value of an indexed expression, decoding text that the index stores as bytes."""
     return value.decode(errors="replace") if isinstance(value, bytes) else value
 
 
 def _json(value: bytes | None) -> Value:
-    """Return an object or array as JSON text, None for anything else."""
+    """Return the value as text if it is a JSON object or array, and None otherwise."""
     if value is None or value.lstrip()[:1] not in _JSON_STARTS:
         return None
     try:
-        text = value.decode()  # Python would read UTF-16 as well, which is no text to SQLite
+        text = value.decode()  # json.loads would also accept UTF-16, but SQLite would not
         found: Any = json.loads(text)
-    except (ValueError, RecursionError):  # no JSON, or so deep that nobody reads it
+    except (ValueError, RecursionError):  # not JSON, or nested too deeply
         return None
     return text if isinstance(found, dict | list) else None

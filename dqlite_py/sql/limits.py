@@ -1,4 +1,8 @@
-"""How long statements may take: their own work counts, whatever else a machine does meanwhile."""
+"""Time limits for users' statements.
+
+Execution is measured in the CPU time of the statement's thread, so other load on the machine does
+not make a statement time out.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +20,19 @@ from dqlite_py.system.time_slices import wait_for_slice
 
 @dataclass(frozen=True, slots=True)
 class SqlLimits:
-    """Bounds of users' statements, in seconds. A client may ask for less."""
+    """The time limits for users' statements, in seconds. A client may request lower limits."""
 
     statements_s: float = 300.0
-    """Work of a request that may write, or of a statement of a transaction: others wait for it."""
+    """CPU time for a write request or for one statement of a transaction.
+
+    Other writers wait meanwhile.
+    """
 
     query_s: float = 30.0
-    """Work of a query until its next row."""
+    """CPU time that a query may use before it produces its next row."""
 
     idle_s: float = 10.0
-    """All the time that the client of a transaction may think while others wait."""
+    """Total time for which the client of a transaction may be idle while other writers wait."""
 
 
 def _current_thread() -> tuple[int, int]:
@@ -34,9 +41,9 @@ def _current_thread() -> tuple[int, int]:
 
 
 class Work:
-    """What a thread does for statements, by the time that it has had a processor.
+    """A limit on the CPU time that a thread spends on statements, with a flag to cancel them.
 
-    The thread may sleep in each method until its tenant has the next time slice.
+    The methods that the executing thread calls may block until its tenant gets the next time slice.
     """
 
     __slots__ = ("_ends_s", "_limit_s", "_tenant", "_thread", "_used_s", "stopped")
@@ -49,31 +56,35 @@ class Work:
         *,
         tenant: str = "",
     ) -> None:
-        """``asked_ms`` is what the client allows, 0 for ``limit_s``; ``used_s`` asks the thread."""
+        """``requested_ms`` is the client's own limit, or 0 for none; ``limit_s`` caps it.
+
+        ``cpu_time_s`` returns the CPU time of the calling thread.
+        """
         self._limit_s = min(asked_ms / 1000 or limit_s, limit_s)
         self._used_s = used_s
         self._tenant = tenant
         self._ends_s: float | None = 0.0
-        self._thread = (0, 0)  # its CPU clock and its native ID, once it works
-        self.stopped = False  # (any thread) set when nobody wants it any more
+        self._thread = (0, 0)  # the executing thread's CPU clock and native ID
+        self.stopped = False  # any thread may set it to cancel the statements
 
     def begin(self) -> None:
-        """Count from now on; called by the thread that works."""
+        """Start counting CPU time now. Must be called by the thread that runs the statements."""
         wait_for_slice(self._tenant, self._is_cancelled)
         self._thread = _current_thread()
         self._ends_s = self._used_s() + self._limit_s
 
     def begin_when_asked(self) -> None:
-        """Count from the first question whether it is over: SQLite asks after a few ms of work.
+        """Start counting at the first call of ``is_expired``, which SQLite makes after a few ms.
 
-        Most requests end before. To ask the system costs as much as a part of a small write.
+        Most requests finish earlier and avoid the system call that reads the CPU clock, which is a
+        noticeable part of the cost of a small write.
         """
         wait_for_slice(self._tenant, self._is_cancelled)
         self._thread = _current_thread()
         self._ends_s = None
 
     def is_over(self) -> bool:
-        """Tell whether it has taken too long, or nobody wants it any more."""
+        """Return whether the statements have used up their CPU time or have been cancelled."""
         if self._ends_s is None:
             self.begin()
             return self.stopped
@@ -85,7 +96,7 @@ class Work:
         return self.stopped or SUPERVISOR.is_interrupted(self) or is_read_stopped()
 
     def is_overdue(self) -> bool:
-        """(watchdog) Like ``is_over`` for another thread than the one that works; never sleeps."""
+        """(watchdog) Check the deadline like ``is_expired``, but from another thread. Never blocks."""
         clock_id, thread_id = self._thread
         if self.stopped or not thread_id or self._used_s is not time.thread_time:
             return self.stopped
@@ -98,11 +109,11 @@ class Work:
         return used_s > ends_s
 
     def page_faults(self) -> int:
-        """(watchdog) Return how many new pages of memory the working thread has touched."""
+        """(watchdog) Return the number of page faults of the thread that runs the statements."""
         return page_faults(self._thread[1])
 
     def why(self, error: StatementError) -> StatementError:
-        """Return the error of a statement as its client is told: it may have asked for its end."""
+        """Return the error to send to the client: a plain "interrupted" if it was cancelled."""
         if self.stopped and error.code == INTERRUPTED:
             return StatementError(
                 code=INTERRUPTED, message="interrupted", statement=error.statement, offset=-1

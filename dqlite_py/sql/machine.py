@@ -1,4 +1,7 @@
-"""Executes requests of users on the leader: each a list of statements, wholly or not."""
+"""The state machine that executes SQL write requests on the leader.
+
+A request is a list of statements that take effect atomically.
+"""
 
 from __future__ import annotations
 
@@ -37,22 +40,24 @@ from dqlite_py.sqlite.touched import NONE, Tables, joined
 
 log = logging.getLogger(__name__)
 
-RESULT_BYTES_MAX: Final = 2 << 20  # of one request; clients' gRPC takes 4 MiB
+RESULT_BYTES_MAX: Final = 2 << 20  # per request; gRPC clients accept 4 MiB by default
 # How far a change feed may take a database past its quota. A feed of the default size fits.
 FEED_ALLOWANCE_BYTES: Final = 2 * change_log.KEPT_BYTES
 
 _NO_TURN: Final = nullcontext()
 _OWN_NOTE: Final = SQLITE_VERSION.encode()
-# See `replica.limits`: in several entries of the log, or in one, which older servers can read too.
+# The first limit applies if a transaction may span several log entries. The second applies if it
+# must fit into one entry, which older servers can read too. See `ReplicaLimits`.
 TOO_MUCH: Final = (
     f"it changes more than {ReplicaLimits().transaction_frames_bytes_max >> 20} MiB of pages, or "
     f"{ReplicaLimits().entry_frames_bytes_max >> 20} MiB while a server is missing or older: "
     "do it in parts"
 )
 
-_OF_ALL: Final = frozenset({FULL, INTERNAL, INTERRUPTED, NO_MEMORY, TOO_LARGE})  # not of one alone
+# These errors fail the whole request, not just one statement.
+_OF_ALL: Final = frozenset({FULL, INTERNAL, INTERRUPTED, NO_MEMORY, TOO_LARGE})
 
-# What Python raises where this program is wrong; SQLite's errors and those of disks are others.
+# The exceptions that indicate a bug in this program, as opposed to SQLite or disk errors.
 DEFECTS: Final = (
     ArithmeticError,
     AssertionError,
@@ -66,43 +71,44 @@ DEFECTS: Final = (
 
 @dataclass(slots=True)
 class Asked:
-    """A request of a client, on its way to the writer."""
+    """A client's write request, with the context that the writer thread needs to execute it."""
 
     request: pb.ExecuteRequest
     work: Work = field(default_factory=lambda: Work(0, SqlLimits().statements_s))
-    may_read: bool = True  # whether its client sees rows
-    kept_bytes: int | None = None  # of changes, from now on, if it is about that alone
-    user: str = ""  # the owner of its idempotency record; empty if authentication is off
-    memory: ResultMemory | None = None  # to which its result is charged
-    turn: Turn | None = None  # among the users of the database, if they are known
+    may_read: bool = True  # whether the client may receive rows
+    kept_bytes: int | None = None  # set only for PRAGMA change_log: the size to retain
+    user: str = ""  # owns the idempotency record; empty if authentication is off
+    memory: ResultMemory | None = None  # the account that the result is charged to
+    turn: Turn | None = None  # for fairness among users; None without auth
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What a request came to."""
+    """The result of executing a write request, and what the request may have changed."""
 
     response: pb.ExecuteResponse
-    writes: bool  # whether it may have changed the database
-    tables: Tables = NONE  # that it may have changed
-    repeats: int = 0  # the entry after which it was executed before, if it only was repeated
+    writes: bool
+    tables: Tables = NONE  # the tables that may have changed
+    repeats: int = 0  # for a retry: the entry after which the request first ran
 
 
 class SqlMachine:
-    """The machine of a database for users; see ``node.contract.Machine``.
+    """The state machine of a user database. It implements the replica's machine protocol.
 
-    A version is twice the index of the last entry that changed the database. Requests share
-    entries, so one that others followed in the same entry is told the odd number below: no state
-    of the database ever has it, and whoever rests on it learns that others have written since.
+    The version of a database is twice the index of the last entry that changed it. Several requests
+    share one entry, so a request that other writes followed in the same entry receives the odd
+    number below. No state of the database ever has an odd version, so a client that relies on it
+    learns that the database has changed since.
     """
 
     refuses_first = False
     remembers = False
 
     def __init__(self, quota_bytes: int) -> None:
-        """``quota_bytes`` bounds the database's size, free pages included; 0 does not."""
+        """``quota_bytes`` limits the database's size, including free pages; 0 means no limit."""
         self._quota_bytes = quota_bytes
-        self._newest = 0  # entry on which the present batch rests
-        # Whether requests of the present batch may have changed something, and which tables.
+        self._newest = 0  # the entry on which the current batch builds
+        # Whether requests of the current batch may have written anything, and which tables.
         self._written: tuple[bool, Tables] = False, NONE
         self._begins = False
         self._stamped_schema: int | None = None  # token of the last schema that was stamped
@@ -111,14 +117,15 @@ class SqlMachine:
         self._next_change: asyncio.Future[None] | None = None
 
     def is_quick(self, command: Asked) -> bool:  # noqa: ARG002 (the contract's shape)
-        """Nobody knows that of a user's statement."""
+        """Return False, because the cost of a user's statement cannot be predicted."""
         return False
 
     def open(self, session: Session, newest: bytes = b"") -> None:
-        """Need no schema, but indexes that this version of SQLite finds right.
+        """Prepare the database for this leader's first write.
 
-        Versions of this program that leave no note leave no stamp either, and write no changes
-        down.
+        Indexes are rebuilt if another version of SQLite may have filled them. Releases that write
+        no entry metadata leave no version stamp in the schema and record no changes, so after one
+        of them the change log starts over.
         """
         self._begins, self.intent.is_limited = True, False
         if newest != _OWN_NOTE or not is_stamped(session):
@@ -132,16 +139,17 @@ class SqlMachine:
         self._stamped_schema = schema_token(session)
 
     def see_schema(self, session: Session) -> None:
-        """A statement may have made the first index that depends on the version of SQLite."""
+        """Record the SQLite version in the schema if a new index may depend on that version."""
         if schema_token(session) != self._stamped_schema:
             stamp(session)
             self._stamped_schema = schema_token(session)
 
     def execute(self, session: Session, command: Asked) -> Outcome:
-        """Run the request's statements; raises StatementError, InvalidKey or KeyForgotten.
+        """Run the statements of a request and return the outcome.
 
-        A request that this program is not up to is refused as well: see ``defect``. Raises
-        TooManyRequests if its result finds no memory, or if it is another user's turn.
+        Raises StatementError (also for a bug, see ``report_bug``), InvalidKey or KeyForgotten.
+        Raises TooManyRequests if no memory is free for the result, or if another user must go
+        first.
         """
         try:
             with command.turn or _NO_TURN:
@@ -186,7 +194,7 @@ class SqlMachine:
         return 2 * self._newest + self._written[0]
 
     def _require_unchanged(self, command: pb.ExecuteRequest) -> None:
-        """Raise StatementError if something has been written since the client has read it."""
+        """Raise StatementError if data that the client has read has been written since."""
         written, tables = self._written
         if command.reads:
             holds = self.changes.hold(command.reads, tables)
@@ -198,7 +206,7 @@ class SqlMachine:
 
     def _run(self, session: Session, asked: Asked) -> Outcome:
         command, work = asked.request, asked.work
-        if work.stopped:  # while it waited: interrupted, abandoned, or its permission was revoked
+        if work.stopped:  # interrupted, abandoned or revoked while queued
             raise refusal(INTERRUPTED, "interrupted")
         work.begin_when_asked()
         statements = Statements(
@@ -235,7 +243,7 @@ class SqlMachine:
             written = statements.end()
             if written and response.results:
                 response.results[-1].total_changes += written
-        finally:  # what is refused shares its transaction with others, too
+        finally:  # a failed request also shares its transaction with other requests
             statements.forget_settings()
         if writes and self._quota_bytes:
             feed_bytes, deletes = statements.log_bytes, self.intent.only_deletes
@@ -243,19 +251,19 @@ class SqlMachine:
         return Outcome(response, writes, tables)
 
     def mark(self) -> tuple[bool, Tables]:
-        """Return what earlier requests of the batch may have changed."""
+        """Return what the batch has written so far, so that it can be restored after a rollback."""
         return self._written
 
     def restore(self, mark: tuple[bool, Tables]) -> None:
-        """Forget what a request did that was undone."""
+        """Forget the writes of a request that was rolled back."""
         self._written = mark
 
     def note(self) -> bytes:
-        """Tell which version of SQLite has written; all else that they need is in the pages."""
+        """Return the entry metadata: the SQLite version. Followers need nothing else but the pages."""
         return _OWN_NOTE
 
     def placed(self, results: Sequence[Any], index: int, own: bool) -> None:
-        """Give the outcomes of a batch their versions, and know what the next one rests on."""
+        """Assign versions to the outcomes of a batch, and record the entry that the next builds on."""
         self._newest, self._written = index, (False, NONE)
         if self._begins:
             self._begins = False
@@ -270,35 +278,35 @@ class SqlMachine:
                     self.changes.written(index, outcome.tables)
 
     def before_apply(self, note: bytes) -> None:
-        """Nothing here follows the tables."""
+        """Do nothing, because this machine caches no table contents."""
 
     def applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (the contract's shape)
-        """Wake those who follow what changes."""
+        """Wake the change feeds that wait for this database."""
         self.tell_change()
 
     def next_change(self) -> asyncio.Future[None]:
-        """Return a future, the same for all who ask, that is done when an entry is applied."""
+        """Return a future, shared by all waiters, that completes when the next entry is applied."""
         if self._next_change is None:
             self._next_change = asyncio.get_running_loop().create_future()
         return self._next_change
 
     def tell_change(self) -> None:
-        """Let those who wait for a change look."""
+        """Wake everything that waits on ``next_change``."""
         changed, self._next_change = self._next_change, None
         if changed is not None:
             changed.set_result(None)
 
     def reloaded(self, session: Session) -> None:
-        """Nothing here follows the tables."""
+        """Do nothing, because this machine caches no table contents."""
 
     def quota_changed(self, quota_bytes: int) -> None:
-        """Hold requests to another quota from the next one on."""
+        """Apply a new quota, starting with the next request."""
         self._quota_bytes = quota_bytes
         self.intent.has_quota = bool(quota_bytes)
 
 
 def _repeated(entry: int, stored: bytes, *, may_read: bool) -> Outcome:
-    """Return the outcome of a request that has run before, with rows only for a reader."""
+    """Return the stored outcome of a retried request, without rows if the user may not read."""
     response = pb.ExecuteResponse.FromString(stored)
     if not may_read:
         for result in response.results:
@@ -307,9 +315,10 @@ def _repeated(entry: int, stored: bytes, *, may_read: bool) -> Outcome:
 
 
 def defect(error: Exception) -> StatementError:
-    """Return SQLITE_INTERNAL, with which a request is refused that met a defect of this program.
+    """Log an exception caused by a bug, and return the SQLITE_INTERNAL error for the request.
 
-    Otherwise it would stop the leader, and a client that tries again one member after the other.
+    If the exception propagated, it would stop the leader, and a client that retries would stop one
+    member after another.
     """
     log.error("a request of SQL met a defect; it is refused", exc_info=error)
     return refusal(INTERNAL, "the server can not execute this")
@@ -329,10 +338,10 @@ def require_quota(
     *,
     deletes: bool = False,
 ) -> None:
-    """Raise StatementError if the database has outgrown its quota, and is larger than before.
+    """Raise StatementError if the database exceeds its quota and has grown beyond ``before_bytes``.
 
-    Idempotency records do not count. The change feed may pass the quota by FEED_ALLOWANCE_BYTES,
-    and further if the transaction only ``deletes``, so that a full database can be emptied.
+    Idempotency records do not count. The change feed may exceed the quota by FEED_ALLOWANCE_BYTES,
+    and by more if the transaction only ``deletes``, so that a full database can be emptied.
     """
     if not quota_bytes or (after_bytes := size_bytes(session)) <= max(quota_bytes, before_bytes):
         return
@@ -347,5 +356,5 @@ def require_quota(
 
 
 def refusal(code: int, message: str) -> StatementError:
-    """Return an error that is not about one statement."""
+    """Return an SQLite error for a request as a whole, without a position in any statement."""
     return StatementError(code=code, message=message, statement=0, offset=-1)

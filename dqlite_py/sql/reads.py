@@ -1,4 +1,4 @@
-"""Short answers: one message, without what a stream of rows needs."""
+"""Queries whose result fits into one response message, without the overhead of a stream."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from dqlite_py.sqlite.statements import (
 
 SHORT_BYTES: Final = 64 << 10
 SHORT_S: Final = 0.01
-TOGETHER_BYTES: Final = 4 << 20  # of queries on the same state
+TOGETHER_BYTES: Final = 4 << 20  # total for the queries of one request
 NEEDS_LEADER: Final = refusal(
     MISUSE, "another server has filled an index with another SQLite: ask this query alone"
 )
@@ -30,9 +30,11 @@ NEEDS_LEADER: Final = refusal(
 def read(
     session: object, request: pb.QueryRequest, version: int, tenant: str
 ) -> tuple[pb.QueryResponse, bool]:
-    """(reader) Return the whole answer, or say that it is none for one message from here.
+    """(reader) Run a query, and return its response and whether it finished within the time limit.
 
-    And whether it was soon there: SQLite can not always be interrupted, as in count(*) of a table.
+    The response is marked ``unfinished`` if the query is too slow, too large, or must run on the
+    leader; the client then requests a stream. A query can finish late, because SQLite cannot always
+    be interrupted, for example during count(*).
     """
     work = Work(0, SHORT_S, tenant=tenant)
     work.begin()
@@ -45,7 +47,10 @@ def read(
 def read_together(
     session: object, request: pb.QueryRequest, version: int, tenant: str, limit_s: float
 ) -> tuple[pb.QueryResponse, bool]:
-    """(reader) Return the answers to the statement and to all others of the request."""
+    """(reader) Run all queries of a request on the same snapshot, and return one combined response.
+
+    The second value is always False: a batch never qualifies for running inline.
+    """
     work, left_bytes = Work(request.timeout_ms, limit_s, tenant=tenant), TOGETHER_BYTES
     work.begin()
     found = []
@@ -70,9 +75,9 @@ def read_all(
     bytes_max: int,
     deadline: Work | None = None,
 ) -> pb.QueryResponse | None:
-    """(reader) Return the whole answer; None if only the leader can find it.
+    """(reader) Run a query and return its complete response, or None if the leader must run it.
 
-    ``version`` is that of the database, sampled before the snapshot, for PRAGMA data_version.
+    ``version`` is the database's version, sampled before the snapshot, for PRAGMA data_version.
     """
     statements = Statements(
         session,

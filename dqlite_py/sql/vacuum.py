@@ -27,12 +27,16 @@ def is_vacuum(request: pb.ExecuteRequest) -> bool:
 
 
 async def vacuum_in_steps(submit: Submit, asked: Asked) -> Outcome:
-    """Run the VACUUM ``asked`` after steps that leave it nothing to do. Raises as ``submit``."""
+    """Free pages in small transactions, then run the VACUUM ``command``, which has little left to
+    do.
+
+    Exceptions of ``submit`` propagate.
+    """
     step_pages = _STEP_PAGES_MAX
     left_pages = await _step(submit, asked)
     while left_pages > 0:
         try:
-            # Pages that others free meanwhile are left to the last statement.
+            # Pages that other writers free meanwhile are left to the final VACUUM.
             left_pages = min(left_pages - step_pages, await _step(submit, asked, step_pages))
         except StatementError as error:
             if error.code != FULL or step_pages == 1:
@@ -42,7 +46,7 @@ async def vacuum_in_steps(submit: Submit, asked: Asked) -> Outcome:
 
 
 async def _step(submit: Submit, asked: Asked, pages: int = 0) -> int:
-    """Cut up to ``pages`` free pages off the database; return how many it still has."""
+    """Remove up to ``pages`` free pages from the database; return how many free pages remain."""
     request = pb.ExecuteRequest(database=asked.request.database)
     if pages:
         request.statements.add(sql=f"PRAGMA incremental_vacuum({pages})")

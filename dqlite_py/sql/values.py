@@ -1,4 +1,4 @@
-"""SQLite's five types as messages, and back."""
+"""Conversion between SQLite's values, results and errors and their protobuf messages."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from dqlite_py.sqlite.touched import Tables
 from dqlite_py.system.time_slices import renew_slice
 
 _VALUES_PER_SLICE: Final = 1000
-PACKED_ROWS: Final = 1000  # at once: all threads wait for that
+PACKED_ROWS: Final = 1000  # packing holds the GIL, which blocks all other threads
 
 
 def parameters(statement: pb.Statement) -> list[Parameters]:
-    """Return the parameters of each run. A run has positions or names, not both."""
+    """Return the parameters for each execution of a statement, either by position or by name."""
     found: list[Parameters] = []
     for one in statement.parameters:
         positional = one.positional
@@ -37,7 +37,7 @@ def parameters(statement: pb.Statement) -> list[Parameters]:
 
 
 def _named_values(run: pb.Parameters) -> dict[str, Value]:
-    """Return the values by name. Many take milliseconds, so the thread keeps to its time slices."""
+    """Return named parameters as a dict. Many take milliseconds, so this renews the time slice."""
     named = {}
     for count, (name, value) in enumerate(run.named.items(), 1):
         named[name] = _value(value)
@@ -72,14 +72,14 @@ def state(connection: pb.Connection, version: int = 0) -> ConnectionState:
 def writing_state(
     request: pb.ExecuteRequest | pb.TransactRequest.Begin, version: int
 ) -> ConnectionState:
-    """Return the same for a request that may write; older clients send nothing."""
+    """Return the connection state of a write request. Older drivers send none."""
     if request.HasField("connection"):
         return state(request.connection, version)
     return ConnectionState(data_version=version, is_older=True)
 
 
 def tables(read: Tables) -> pb.Tables | None:
-    """Return what an answer rests on as a message; None for every table."""
+    """Encode the tables that a query has read. None stands for all tables."""
     return None if read is None else pb.Tables(names=sorted(read))
 
 
@@ -89,9 +89,9 @@ def columns(described: Iterable[tuple[str, str]]) -> list[pb.Column]:
 
 
 def put_row(message: pb.Row, row: Row) -> int:
-    """Make an empty ``message`` the row; return about how many bytes it has.
+    """Encode a row into an empty ``message``, and return its approximate size in bytes.
 
-    In place, and by the exact types that SQLite gives: this takes most of a scan's time.
+    This takes most of a scan's time, so it works in place and tests for the exact types of SQLite.
     """
     add = message.values.add
     size_bytes = 8 * len(row)
@@ -112,7 +112,7 @@ def put_row(message: pb.Row, row: Row) -> int:
 
 
 def result(found: Result, *, packs_rows: bool = False) -> pb.Result:
-    """Return what a statement came to as a message."""
+    """Encode the result of a statement as a message."""
     message = pb.Result(
         rows_affected=found.rows_affected,
         last_insert_rowid=found.last_insert_rowid,
@@ -132,7 +132,7 @@ def result(found: Result, *, packs_rows: bool = False) -> pb.Result:
 
 
 def statement_error(error: StatementError) -> pb.StatementError:
-    """Return a refusal as a message."""
+    """Encode the error of a statement as a message."""
     return pb.StatementError(
         code=error.code,
         name=error.name,

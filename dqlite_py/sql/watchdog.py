@@ -15,8 +15,9 @@ from dqlite_py.sqlite.supervisor import DEFAULT_BUDGET_BYTES, SUPERVISOR, Execut
 from dqlite_py.system.memory import available_bytes
 
 PERIOD_S: Final = 0.01
-_IDLE_PERIODS: Final = 100  # without a statement, after which the thread sleeps until the next one
-_VICTIM_PERIODS: Final = 10  # for a stopped statement to free its memory, before another is chosen
+_IDLE_PERIODS: Final = 100  # after this many idle periods the thread sleeps until woken
+# Periods for a stopped statement to free memory before the next is chosen.
+_VICTIM_PERIODS: Final = 10
 _BUDGET_SHARE: Final = 8  # a row is copied several times, and Python may need 4 bytes a character
 _BUDGET_BYTES_MIN: Final = 16 << 20
 
@@ -33,19 +34,19 @@ def is_any_statement_running() -> bool:
 
 
 class Watchdog:
-    """Checks the running statements of the whole process once in each period."""
+    """A thread that periodically checks the time and memory of all statements in the process."""
 
     def __init__(self) -> None:
         self._wake = threading.Event()
         self._is_closed = False
-        self._faults_before: dict[Execution, int] = {}  # when the heap first came under pressure
+        self._faults_before: dict[Execution, int] = {}  # page faults when memory pressure began
         self._victim: Execution | None = None
         self._victim_periods = 0
         self._thread = threading.Thread(target=self._run, name="sql-watchdog", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the watchdog thread and wait for it to exit."""
         self._is_closed = True
         self._wake.set()
         self._thread.join()
@@ -75,8 +76,8 @@ class Watchdog:
     def _check_memory(self, running: list[Execution]) -> None:
         """Stop the statement that has most likely filled the heap.
 
-        SQLite does not say whose memory it is. The thread that allocates new memory is the one that
-        takes the page faults for it.
+        SQLite does not attribute memory to statements. Page faults serve as an estimate, because
+        the thread that allocates new memory takes the faults for it.
         """
         SUPERVISOR.apply_hard_limit()
         if not any(map(SUPERVISOR.has_grown, running)):

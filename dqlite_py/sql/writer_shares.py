@@ -1,8 +1,9 @@
-"""Fair shares of one database's writer among its users, on the leader.
+"""Fair sharing of a database's writer thread among its users, on the leader.
 
-The writer takes requests in order of arrival, so a user with many connections could keep the others
-waiting until they time out. A statement cannot be preempted, but a request that has not begun can
-be sent to the end of the queue. Without authentication there are no users, and no shares.
+The writer takes requests in order of arrival, so a user with many connections could keep other
+users waiting until they time out. A statement cannot be preempted, but a request that has not begun
+can be sent to the end of the queue. Without authentication there are no users, and this module is
+not used.
 """
 
 from __future__ import annotations
@@ -15,26 +16,26 @@ from typing import Final
 from dqlite_py.errors import RequestTimeout, TooManyRequests
 from dqlite_py.loop.tenants import Tenant
 
-MAX_LEAD_S: Final = 0.05  # of writer time that one user may have more than a user who waits
+MAX_LEAD_S: Final = 0.05  # how much more writer time a user may have than a waiting user
 
 
 class Postponed(TooManyRequests):
-    """The request has not run, because it is another user's turn. Submit it again."""
+    """The request has not run, because another user must go first. Submit it again."""
 
 
 class _Account:
-    """One user's requests in one database."""
+    """The writer time and the outstanding requests of one user in one database."""
 
     __slots__ = ("open", "used_s", "waiting")
 
     def __init__(self, used_s: float) -> None:
         self.used_s = used_s  # changed by the writer's thread only
         self.open = 0  # requests without a response
-        self.waiting: set[Turn] = set()  # those of them that have not begun
+        self.waiting: set[Turn] = set()  # open requests that have not begun
 
 
 class Turn:
-    """One request's claim on the writer. The writer's thread runs the request inside ``with``."""
+    """One request's claim on the writer. The writer thread runs the request inside ``with``."""
 
     __slots__ = ("_account", "_accounts", "_began_s", "_now_s")
 
@@ -45,7 +46,7 @@ class Turn:
         self._began_s = 0.0
 
     def __enter__(self) -> None:
-        """Raise Postponed if the user is too far ahead of another user who waits."""
+        """Raise Postponed if the user has had much more writer time than another user who waits."""
         account = self._account
         if len(self._accounts) > 1 and self in account.waiting:
             others = [one.used_s for one in list(self._accounts.values()) if one.waiting]
@@ -59,7 +60,7 @@ class Turn:
 
 
 class WriterShares:
-    """The accounts of all users who are writing now. Event loop only."""
+    """The accounting of writer time for all users with outstanding writes. Event loop only."""
 
     def __init__(self, now_s: Callable[[], float], timeout_s: float) -> None:
         """``timeout_s`` is how long a transaction waits for the writer."""
@@ -70,10 +71,10 @@ class WriterShares:
 
     @contextmanager
     def turn(self, tenant: Tenant) -> Iterator[Turn]:
-        """Yield the turn of a request, valid until its response is known."""
+        """Yield a request's claim on the writer. Keep the block open until the response is known."""
         accounts = self._accounts.setdefault(tenant.database, {})
         account = accounts.get(tenant.user)
-        if account is None:  # a user who was away has saved nothing up
+        if account is None:  # a user earns no credit while idle
             present_s = min((one.used_s for one in accounts.values()), default=0.0)
             account = accounts[tenant.user] = _Account(present_s)
         turn = Turn(account, accounts, self._now_s)

@@ -1,7 +1,7 @@
-"""The dialect for asyncio: the blocking driver's faces over the asyncio wire.
+"""The SQLAlchemy dialect for asyncio: the blocking interface on top of the asyncio transport.
 
-SQLAlchemy runs its own, blocking, code in a greenlet, from which ``await_only`` awaits. Where the
-blocking driver runs a coroutine with ``finish``, this one runs it with that.
+SQLAlchemy runs its blocking code in a greenlet, from which ``await_only`` can await a coroutine.
+This dialect runs the driver's coroutines with ``await_only`` instead of ``run_blocking``.
 """
 
 from __future__ import annotations
@@ -22,46 +22,48 @@ from dqlite_py.client.wire import finish
 
 
 class BufferedCursor(Cursor):
-    """Has all rows when ``execute`` returns, so that they can be taken outside of the greenlet."""
+    """A cursor that buffers all rows in ``execute``, so they can be fetched outside the greenlet."""
 
     def execute(self, sql: str, parameters: Values = (), *, consistency: str | None = None) -> Self:
-        """Run a statement and wait for its rows."""
+        """Run a statement and wait until all its rows have arrived."""
         super().execute(sql, parameters, consistency=consistency)
         self.connection.run(self._open().arrive())
         self.run = finish
         return self
 
     def executemany(self, sql: str, parameters: Iterable[Values]) -> Self:
-        """Run a writing statement for each of ``parameters``."""
+        """Run a write statement once for each item of ``parameters``."""
         super().executemany(sql, parameters)
         self.run = finish
         return self
 
     async def _async_soft_close(self) -> None:
-        """Do nothing: no server waits for this cursor."""
+        """Do nothing, because a buffered cursor holds no stream."""
 
 
 class GreenletConnection(AdaptedConnection, Connection):
-    """A connection of the asyncio driver that blocks the greenlet it is used in."""
+    """A blocking view of an asyncio connection, which suspends the calling greenlet while it waits."""
 
     def __init__(self, connection: AsyncConnection) -> None:
         Connection.__init__(self, connection.session, await_only)
         self._connection: Any = connection
 
     def cursor(self, server_side: bool = False) -> Cursor:
-        """Return a new cursor; with ``server_side`` its rows are taken as they come."""
+        """Return a new cursor, which streams its rows if ``server_side`` and buffers them
+        otherwise.
+        """
         return Cursor(self) if server_side else BufferedCursor(self)
 
     def terminate(self) -> None:
-        """End the connection from anywhere, without waiting for a server."""
+        """Close the connection without waiting for a server. This works outside the greenlet too."""
         self.session.abandon()
 
 
 class GreenletDriver:
-    """The driver's module, but for ``connect``."""
+    """A stand-in for the DB-API module, whose ``connect`` returns a ``GreenletConnection``."""
 
     def connect(self, url: str, **settings: Any) -> GreenletConnection:
-        """Return a connection within the running event loop."""
+        """Open a connection on the running event loop."""
 
         async def connected() -> AsyncConnection:
             return await dqlite_py.client.aconnect(url, **settings)
@@ -73,15 +75,15 @@ class GreenletDriver:
 
 
 class GreenletExecutionContext(SQLiteExecutionContext):
-    """Makes the cursor for ``stream()``."""
+    """An execution context that provides the streaming cursor for SQLAlchemy's ``stream()``."""
 
     def create_server_side_cursor(self) -> Any:
-        """Return a cursor whose rows are taken as they come."""
+        """Return a cursor that streams its rows instead of buffering them."""
         return self._dbapi_connection.cursor(server_side=True)
 
 
 class AsyncDqliteDialect(DqliteDialect):
-    """``dqlite+aio://``; see ``DqliteDialect``."""
+    """The asyncio dialect, ``dqlite+aio://``. It accepts the same URLs as ``DqliteDialect``."""
 
     driver = "aio"
     is_async = True
@@ -92,19 +94,19 @@ class AsyncDqliteDialect(DqliteDialect):
 
     @classmethod
     def import_dbapi(cls) -> Any:
-        """Return the driver as SQLAlchemy's greenlets see it."""
+        """Return the DB-API module for use in SQLAlchemy's greenlets."""
         return GreenletDriver()
 
     @classmethod
     def get_pool_class(cls, url: URL) -> type[pool.Pool]:
-        """Return the pool for asyncio."""
+        """Return SQLAlchemy's connection pool class for asyncio."""
         del url
         return pool.AsyncAdaptedQueuePool
 
     def get_driver_connection(self, connection: Any) -> AsyncConnection:
-        """Return the connection of the asyncio driver."""
+        """Return the ``AsyncConnection`` behind a pooled connection."""
         return connection.driver_connection  # type: ignore[no-any-return]
 
     def do_terminate(self, dbapi_connection: Any) -> None:
-        """End a connection that may be collected outside of the event loop."""
+        """Close a connection that may be garbage collected outside the event loop."""
         dbapi_connection.terminate()

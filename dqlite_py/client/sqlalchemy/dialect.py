@@ -1,4 +1,4 @@
-"""The dialect for blocking programs, and what both have in common."""
+"""The blocking SQLAlchemy dialects, on which the asyncio dialect also builds."""
 
 from __future__ import annotations
 
@@ -16,25 +16,27 @@ from dqlite_py.sqltext import verb
 
 CONSISTENCY_OPTION = "dqlite_consistency"
 AUTOCOMMIT = "AUTOCOMMIT"
-# In files it lets connections of one process see each other's writes early, if they share a cache.
+# In SQLite this level matters only with a shared cache. Here it is treated as DEFERRED.
 READ_UNCOMMITTED = "READ UNCOMMITTED"
-LIKE_HEEDS_CASE = "case_sensitive_like"  # a pragma
-SERVERS_OWN = "_dqlite_"  # tables of such names
+LIKE_HEEDS_CASE = "case_sensitive_like"  # the name of a pragma
+SERVERS_OWN = "_dqlite_"
 
 
 class DqliteDialect(SQLiteDialect):
-    """``dqlite://HOST,.../DATABASE``; each HOST:PORT of its own as a further ``?host=``.
+    """The SQLAlchemy dialect for ``dqlite://HOST,.../DATABASE``.
 
-    Everything that ``dqlite_py.connect`` takes can stand in the URL or in ``connect_args``. The
-    execution option ``dqlite_consistency`` is the consistency of the reads that it is given to.
+    To give each server its own port, add servers as ``?host=HOST:PORT``. Every setting of
+    ``dqlite_py.connect`` can be given in the URL or in ``connect_args``. The execution option
+    ``dqlite_consistency`` sets the consistency level of reads.
     """
 
     driver = "dqlite"
     supports_statement_cache = True
     returns_native_bytes = True
     supports_server_side_cursors = False
-    # executemany() gives the rows of RETURNING in the order of its parameters, for which SQLite's
-    # INSERT of many VALUES does not vouch: so many objects are one statement, and get their keys.
+    # executemany() returns the rows of RETURNING in the order of its parameters, which a multi-row
+    # INSERT in SQLite does not guarantee. The ORM can thus insert many objects, and get their keys,
+    # in one call.
     use_insertmanyvalues = False
     insert_executemany_returning = True
     insert_executemany_returning_sort_by_parameter_order = True
@@ -43,12 +45,12 @@ class DqliteDialect(SQLiteDialect):
 
     @classmethod
     def import_dbapi(cls) -> Any:
-        """Return the driver."""
+        """Return the driver's DB-API module."""
         return dqlite_py.client
 
     @classmethod
     def get_async_dialect_cls(cls, url: URL) -> Any:
-        """Return what ``create_async_engine`` uses for the same URL."""
+        """Return the dialect that ``create_async_engine`` uses for the same URL."""
         del url
         from dqlite_py.client.sqlalchemy.aio import AsyncDqliteDialect  # it is made of this one
 
@@ -56,12 +58,12 @@ class DqliteDialect(SQLiteDialect):
 
     @classmethod
     def get_pool_class(cls, url: URL) -> type[pool.Pool]:
-        """Return the pool of databases that are elsewhere."""
+        """Return ``QueuePool``, SQLAlchemy's usual pool for networked databases."""
         del url
         return pool.QueuePool
 
     def create_connect_args(self, url: URL) -> Any:
-        """Return the arguments of ``connect``: the same URL under the driver's own name."""
+        """Return the arguments for ``connect``: the same URL with the scheme ``dqlite``."""
         own = url.set(drivername="dqlite").render_as_string(hide_password=False)
         return [own], {}
 
@@ -101,65 +103,67 @@ class DqliteDialect(SQLiteDialect):
         sqlite_include_internal: bool = False,
         **options: Any,
     ) -> list[str]:
-        """Return the names of tables, but for those that servers keep for themselves."""
+        """Return the names of all tables except the servers' internal ones."""
         names = super().get_table_names(  # type: ignore[no-untyped-call]
             connection, schema, sqlite_include_internal, **options
         )
         return [name for name in names if not name.startswith(SERVERS_OWN)]
 
     def get_isolation_level_values(self, dbapi_connection: Any) -> Any:
-        """Return the names that ``set_isolation_level`` takes."""
+        """Return the isolation levels that ``set_isolation_level`` accepts."""
         del dbapi_connection
         return [*ISOLATION_LEVELS, AUTOCOMMIT, READ_UNCOMMITTED]
 
     def set_isolation_level(self, dbapi_connection: Any, level: str) -> None:
-        """Say how transactions begin from now on."""
+        """Set the isolation level for the connection's future transactions."""
         dbapi_connection.autocommit = level == AUTOCOMMIT
         if level != AUTOCOMMIT:
             known = "DEFERRED" if level == READ_UNCOMMITTED else level
             dbapi_connection.isolation_level = known
 
     def get_isolation_level(self, dbapi_connection: Any) -> Any:
-        """Return the level that holds."""
+        """Return the connection's isolation level, or AUTOCOMMIT."""
         if dbapi_connection.autocommit:
             return AUTOCOMMIT
         return dbapi_connection.isolation_level
 
     def detect_autocommit_setting(self, dbapi_conn: Any) -> bool:
-        """Tell whether each statement is a transaction of its own."""
+        """Return whether the connection is in autocommit mode."""
         return bool(dbapi_conn.autocommit)
 
     def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
-        """Run a statement, at the consistency that its execution options ask for."""
+        """Run a statement with the consistency level from its execution options."""
         options = {} if context is None else context.execution_options
         cursor.execute(statement, parameters, consistency=options.get(CONSISTENCY_OPTION))
 
     def is_disconnect(self, e: Exception, connection: Any, cursor: Any) -> bool:
-        """Tell whether the connection is of no use any more: only if it was closed.
+        """Return whether the pool must discard the connection, which is only so if it is closed.
 
-        It finds another server by itself, and a lost transaction is over with its rollback.
+        An open connection fails over by itself, and a rollback clears a lost transaction.
         """
         del cursor
         return isinstance(e, dqlite_py.client.Error) and bool(connection and connection.closed)
 
 
 class SqliteNamedDialect(DqliteDialect):
-    """``sqlite+dqlite://``: the same for programs that look whether a URL is SQLite's.
+    """The dialect ``sqlite+dqlite://``, for programs that test whether a URL starts with "sqlite".
 
-    Such programs give each connection functions in Python, which few of their queries call.
+    Such programs often register Python functions on every connection although few of their queries
+    call them, so this dialect accepts and ignores the registration.
     """
 
     supports_statement_cache = True
 
     def create_connect_args(self, url: URL) -> Any:
-        """Return the arguments of ``connect``, for connections that take functions."""
+        """Return the arguments for ``connect``, with a factory that ignores Python functions."""
         arguments, _ = super().create_connect_args(url)
         return arguments, {"factory": PromisedFunctions}
 
     def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
-        """Run a statement; one that lets LIKE heed case only asks for that, and changes nothing.
+        """Run a statement, but turn an assignment to ``PRAGMA case_sensitive_like`` into a read.
 
-        SQLite then refuses LIKE in indexes and generated columns, here for everybody's connections.
+        After that assignment SQLite refuses LIKE in indexes and generated columns, and on a server
+        this would affect all clients.
         """
         if LIKE_HEEDS_CASE in statement and verb(statement) == "PRAGMA":
             statement = f"PRAGMA {LIKE_HEEDS_CASE}"
@@ -167,15 +171,15 @@ class SqliteNamedDialect(DqliteDialect):
 
 
 class PromisedFunctions(Connection):
-    """A connection that takes functions in Python; SQLite refuses what calls one on a server."""
+    """A connection that accepts and ignores the registration of Python functions and collations."""
 
     def create_function(
         self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
     ) -> None:
-        """Take a function; a statement that calls it fails with "no such function"."""
+        """Ignore the function. A statement that calls it fails with "no such function"."""
 
     def create_aggregate(self, name: str, n_arg: int, aggregate_class: Any) -> None:
-        """Take an aggregate function likewise."""
+        """Ignore the aggregate. A statement that calls it fails with "no such function"."""
 
     def create_collation(self, name: str, callback: Callable[[str, str], int] | None) -> None:
-        """Take an order of texts; who sorts by it is told that there is none."""
+        """Ignore the collation. A statement that uses it fails with "no such collation sequence"."""
