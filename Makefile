@@ -67,7 +67,7 @@ demo: $(RUNTIME)
 	$(BIN)/dqlite-py demo
 
 test: $(LIBRARIES)
-	$(BIN)/python -m tests.run
+	$(BIN)/python -m tests.run $(TEST_OPTIONS)
 
 check: $(DEV)
 	$(BIN)/python -m tests.run --changed
@@ -114,7 +114,7 @@ lint: $(DEV)
 	$(BIN)/python proto/generate.py --check
 
 transcripts: $(DEV)
-	$(BIN)/python -m pytest tests/raft/test_raft_transcripts.py
+	$(BIN)/python -m pytest --allowed-skips=/dev/null tests/raft/test_raft_transcripts.py
 
 sim: $(LIBRARIES)
 	$(PIP) -e '.[speed,dev,libraries,long]'

@@ -22,7 +22,7 @@ os.environ.setdefault("KIT_STARTS", "forked")
 gc.set_threshold(*gc.get_threshold()[:2], 500)
 
 from dqlite_py.system.log_fields import FieldsTold  # noqa: E402
-from tests.kit import left_open  # noqa: E402
+from tests.kit import left_open, requirements  # noqa: E402
 
 STARTED_S = time.monotonic()
 
@@ -30,11 +30,18 @@ STARTED_S = time.monotonic()
 def pytest_configure(config: pytest.Config) -> None:
     # Hooks of this file do not hear of fixtures of the whole session.
     config.pluginmanager.register(left_open)
+    config.pluginmanager.register(requirements)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--long", action="store_true", help="run the tests marked `long` too")
     parser.addoption("--seconds", type=float, help="skip the tests that would begin after so many")
+    parser.addoption(
+        "--allowed-skips",
+        type=Path,
+        metavar="FILE",
+        help="fail if a test is skipped for a requirement that FILE does not list",
+    )
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -129,15 +129,15 @@ def run(tests: Sequence[str], *more: str) -> int:
     return subprocess.run(command, cwd=ROOT, check=False).returncode
 
 
-def run_all(sources: Mapping[str, str]) -> int:
+def run_all(sources: Mapping[str, str], options: Sequence[str]) -> int:
     """Run everything, what starts servers first: it takes longest."""
     now = digests(sources)
     passed = json.loads(PASSED.read_text()) if PASSED.exists() else {}
     left_out = tuple(f"tests/{tool}/" for tool in OF_TOOLS if passed.get(tool) == now[tool])
     tests = [path for path in sources if is_test(path) and not path.startswith(left_out)]
-    alone_code = run([ALONE], "--numprocesses", "0") if ALONE in tests else 0
+    alone_code = run([ALONE], "--numprocesses", "0", *options) if ALONE in tests else 0
     tests = [path for path in tests if path != ALONE]
-    code = run(sorted(tests, key=lambda path: "pytest.mark.process" not in sources[path]))
+    code = run(sorted(tests, key=lambda path: "pytest.mark.process" not in sources[path]), *options)
     code = code or alone_code
     if code == 0:
         PASSED.write_text(json.dumps(now))
@@ -149,7 +149,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.run", description=__doc__)
     parser.add_argument("--changed", action="store_true", help="only what changed since main")
     parser.add_argument("--seconds", type=int, default=100, help="for what changed (100)")
+    parser.add_argument("--allowed-skips", metavar="FILE", help="see tests/kit/requirements.py")
     given = parser.parse_args()
+    options = [f"--allowed-skips={given.allowed_skips}"] if given.allowed_skips else []
     sources = {
         str(path.relative_to(ROOT)): path.read_text(errors="replace")
         for folder in FOLDERS
@@ -157,9 +159,9 @@ def main() -> int:
         for path in sorted((ROOT / folder).rglob(pattern))
     }
     if not given.changed:
-        return run_all(sources)
+        return run_all(sources, options)
     tests = [path for path in nearest(changed_files(), sources) if path != ALONE]
-    return run(tests, "-q", "--seconds", str(given.seconds)) if tests else 0
+    return run(tests, "-q", "--seconds", str(given.seconds), *options) if tests else 0
 
 
 if __name__ == "__main__":

@@ -12,9 +12,8 @@ import pytest
 from tests.abuse.attacks import ATTACKS, UNDER_TLS
 from tests.abuse.victim import Bystander, attacked, victim
 from tests.kit.processes import ServerProcess
-from tests.kit.products import under_test
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 SECONDS = 0.7
 QUICK = ("rapid_reset", "continuation_flood", "settings_flood", "header_bomb", "ping_flood")
@@ -40,8 +39,6 @@ GROWTH_MB = 350.0  # of which 128 MiB are answers that nobody takes
 def in_the_clear(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[tuple[ServerProcess, Bystander]]:
-    if under_test().name == "etcd":
-        pytest.skip("about this project's own port")
     with victim(tmp_path_factory.mktemp("abuse"), tls=False) as pair:
         yield pair
 
@@ -50,8 +47,6 @@ def in_the_clear(
 def under_tls(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[tuple[ServerProcess, Bystander]]:
-    if under_test().name == "etcd":
-        pytest.skip("about this project's own port")
     with victim(tmp_path_factory.mktemp("abuse"), tls=True) as pair:
         yield pair
 

@@ -12,7 +12,6 @@ from tests.abuse.victim import BIG_BYTES, victim
 from tests.kit import raw_h2 as h2
 from tests.kit.memory import peak_bytes
 from tests.kit.processes import eventually
-from tests.kit.products import under_test
 from tests.kit.raw_h2_client import RawConnection
 from tests.kit.scraping import scrape
 
@@ -33,9 +32,8 @@ def ask_for_much(client: RawConnection, question: bytes = GET_BIG) -> None:
 
 
 @pytest.mark.parametrize("question", [GET_BIG, LIST], ids=["key", "list"])
+@pytest.mark.dqlite_only
 def test_answers_that_nobody_takes_are_not_read(tmp_path: Path, question: bytes) -> None:
-    if under_test().name == "etcd":
-        pytest.skip("about this project's own port")
     with (
         victim(tmp_path, tls=False) as (server, bystander),
         RawConnection(server.address.client_port, (h2.INITIAL_WINDOW_SIZE, 0)) as slow,
@@ -56,9 +54,8 @@ def test_answers_that_nobody_takes_are_not_read(tmp_path: Path, question: bytes)
         assert b"Traceback" not in server.log()
 
 
+@pytest.mark.dqlite_only
 def test_who_gives_its_requests_up_is_read_for_again(tmp_path: Path) -> None:
-    if under_test().name == "etcd":
-        pytest.skip("about this project's own port")
     with (
         victim(tmp_path, tls=False) as (server, _),
         RawConnection(server.address.client_port, (h2.INITIAL_WINDOW_SIZE, 0)) as slow,

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from dqlite_py.version import RELEASE, installed, of_source
+from tests.kit.requirements import require_program
 
 
 def git(folder: Path, *arguments: str) -> str:
@@ -20,8 +18,7 @@ def git(folder: Path, *arguments: str) -> str:
 
 
 def test_a_checkout_has_its_commit_in_its_version(tmp_path: Path) -> None:
-    if shutil.which("git") is None:
-        pytest.skip("not installed: git")
+    require_program("git", "git")
     source = tmp_path / "source"
     source.mkdir()
     (source / "pyproject.toml").write_text('[project]\nname = "dqlite_py"\n')

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import shutil
 import socket
 from collections.abc import Iterator
 from contextlib import closing
@@ -17,6 +16,7 @@ import pytest
 import dqlite_py
 from tests.kit.ports import free_ports
 from tests.kit.processes import Cluster, eventually, run, spawn
+from tests.kit.requirements import require_program
 
 pytestmark = pytest.mark.process
 
@@ -53,9 +53,7 @@ def server() -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def proxy(server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    program = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
-    if program is None:
-        pytest.skip("nginx is not installed (Debian's nginx-light)")
+    program = require_program("nginx", "nginx-light", also_in=["/usr/sbin"])
     folder, port = tmp_path_factory.mktemp("nginx"), next(free_ports())
     configuration = folder / "nginx.conf"
     configuration.write_text(CONFIGURATION.format(folder=folder, port=port, server=server))
@@ -113,8 +111,7 @@ def test_an_observed_election_and_the_renewal_of_its_lease(proxy: str) -> None:
 
 @pytest.mark.parametrize("version", ["--http1.0", "--http1.1", "--http2-prior-knowledge"])
 def test_only_streamed_responses_turn_buffering_off(server: str, version: str) -> None:
-    if shutil.which("curl") is None:
-        pytest.skip("curl is not installed")
+    require_program("curl", "curl")
     for path, is_streamed in (("lease/keepalive", True), ("lease/leases", False)):
         command = ["curl", "-si", "--noproxy", "*", version, "-d{}", f"http://{server}/v3/{path}"]
         response = run(command).stdout

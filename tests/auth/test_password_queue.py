@@ -18,6 +18,7 @@ from dqlite_py.auth.fair_queue import FairQueue
 from dqlite_py.auth.passwords import MIN_COST, Passwords
 from dqlite_py.errors import TooManyRequests
 from tests.kit.loop import run_virtual
+from tests.kit.requirements import requires, unavailable
 from tests.kit.single_auth import SingleAuth
 
 CHECK_S = 0.1
@@ -99,8 +100,9 @@ def test_slots_and_waiters_stay_bounded_under_cancellation(seed: int) -> None:
     run_virtual(main)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a nice value per thread")
 def test_checks_run_on_their_own_threads_at_a_lower_priority() -> None:
+    if sys.platform != "linux":
+        requires(unavailable("linux", "only Linux has a nice value per thread"))
     seen = []
 
     def check() -> bool:

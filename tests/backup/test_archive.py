@@ -10,7 +10,6 @@ import zlib
 from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
-from shutil import which
 
 import apsw
 import pytest
@@ -20,6 +19,7 @@ from dqlite_py.backup.archive import Archive, Manifest, Origin, SnapshotRefused,
 from dqlite_py.cli.main import main
 from dqlite_py.kv import store
 from dqlite_py.transfer.bolt import BoltWriter
+from tests.kit.requirements import require_program
 
 ORIGIN = Origin("1.2.3", 0xABC, index=70, term=3, time_s=1_700_000_000.5)
 
@@ -79,8 +79,10 @@ def test_any_tool_opens_it(saved: Path, tmp_path: Path) -> None:
     found = sqlite3.connect(tmp_path / "all" / "sql" / "app.sqlite")
     assert found.execute("SELECT count(*), max(text) FROM t").fetchone() == (50_000, "row 9999")
     found.close()
-    if which("unzip"):
-        subprocess.run(["unzip", "-tq", saved], check=True)
+
+
+def test_unzip_verifies_it(saved: Path) -> None:
+    subprocess.run([require_program("unzip", "unzip"), "-tq", saved], check=True)
 
 
 @pytest.mark.parametrize("name", ["a b", "../../up", "/root", "ü", "a%2Fb", "..", "con.txt"])

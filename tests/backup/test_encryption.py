@@ -6,7 +6,6 @@ import io
 import json
 import os
 import random
-import shutil
 import subprocess
 import tracemalloc
 import zipfile
@@ -21,6 +20,7 @@ from dqlite_py.backup.archive import Archive, SnapshotRefused, Summary
 from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS, KeyRequired
 from tests.backup.destination_model import Crash, new_key
 from tests.backup.test_archive import ORIGIN, keyspace, table
+from tests.kit.requirements import require_program
 
 KEY = pyrage.x25519.Identity.generate()
 PRIVATE, PUBLIC = str(KEY), str(KEY.to_public())
@@ -39,8 +39,8 @@ def encrypted(tmp_path: Path) -> Path:
 
 
 def tool(*command: object, stdin: bytes = b"") -> bytes:
-    if shutil.which(str(command[0])) is None:
-        pytest.skip(f"needs {command[0]} (Debian packages age and openssh-client)")
+    name = str(command[0])
+    require_program(name, "openssh-client" if name.startswith("ssh") else "age")
     words = [str(word) for word in command]
     return subprocess.run(words, input=stdin, capture_output=True, check=True).stdout
 

@@ -27,6 +27,7 @@ from tests.docs.pages import DOCS, blocks
 from tests.kit.ports import free_ports
 from tests.kit.processes import Cluster, run
 from tests.kit.products import Dqlite
+from tests.kit.requirements import Requirement, requires
 
 pytestmark = pytest.mark.process
 
@@ -46,8 +47,7 @@ def user_without(action: str) -> str:
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BucketServer]:
-    if reason := why_no_bucket():
-        pytest.skip(reason)
+    requires(Requirement("s3-server", why_no_bucket))
     actions = {"documented": STATEMENT["Action"], "reader": ["s3:GetObject", "s3:ListBucket"]}
     for removed in STATEMENT["Action"]:
         actions[user_without(removed)] = [kept for kept in STATEMENT["Action"] if kept != removed]

@@ -24,6 +24,7 @@ from dqlite_py.backup.encryption import NO_RECIPIENTS
 from dqlite_py.backup.storage import FileMissing
 from tests.backup.destination_model import Model, new_key
 from tests.backup.test_archive import ORIGIN, keyspace
+from tests.kit.requirements import MOUNTS, requires
 
 OPERATIONS: tuple[Callable[[str], object], ...] = (
     storage.make,
@@ -205,8 +206,8 @@ def test_a_full_disk_keeps_the_old_snapshot(tmp_path: Path) -> None:
     sources, disk = [keyspace(tmp_path / "etcd")], tmp_path / "disk"
     disk.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", disk]
-    if subprocess.run(mount, capture_output=True, check=False).returncode:
-        pytest.skip("needs root to mount a small file system")
+    requires(MOUNTS)
+    subprocess.run(mount, check=True)
     try:
         recipients, identities = new_key()
         path = f"{disk}/a.zip.age"

@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 
 from bench.links import markdown, measure
-from tests.kit.machines import why_no_machines
-from tests.kit.slow_links import why_no_slow_links
+from tests.kit.requirements import NETWORK_NAMESPACES, TUN_DEVICE
 
 
 def point(members: int, round_trip_ms: float, min_ms: float, per_s: float) -> dict[str, Any]:
@@ -26,7 +25,7 @@ def test_the_best_round_stands_beside_the_model() -> None:
 
 @pytest.mark.process
 @pytest.mark.long
-@pytest.mark.skipif(bool(why_no_machines() or why_no_slow_links()), reason="needs root and tun")
+@pytest.mark.requires(NETWORK_NAMESPACES, TUN_DEVICE)
 def test_a_put_waits_for_one_round_trip() -> None:
     results: dict[str, Any] = {"links": []}
     measure([3], [100], 1, 1.0, results, lambda _: None)

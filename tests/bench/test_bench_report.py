@@ -4,10 +4,9 @@ import copy
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from bench import plots
 from bench.report import failures, markdown
+from tests.kit.requirements import require_module
 
 
 def point(per_s: float, **changes: Any) -> dict[str, Any]:
@@ -138,8 +137,8 @@ def test_etcds_own_check_is_compared() -> None:
     assert cells(markdown(found), label) == ["failed", "2,000", "-"]
 
 
-@pytest.mark.skipif(not plots.can_plot(), reason="matplotlib is not installed")
 def test_plots_leave_out_what_failed(tmp_path: Path) -> None:
+    require_module("matplotlib")
     found = results([broken("n2 has ended")], [point(200)])
     names = plots.write_plots(copy.deepcopy(found), tmp_path, "run")
     assert names == [f"run-{name}.png" for name in ("rate", "p99", "cpu", "peers", "disk")]

@@ -6,6 +6,7 @@ import pytest
 
 from bench import rewind
 from bench.report import Result
+from tests.kit.requirements import Requirement, requires
 
 
 def test_wrong_keys_and_too_much_memory_are_failures() -> None:
@@ -19,8 +20,7 @@ def test_wrong_keys_and_too_much_memory_are_failures() -> None:
 @pytest.mark.long
 @pytest.mark.process
 def test_a_small_archive_is_rewound_plain_and_encrypted() -> None:
-    if reason := rewind.why_not_measurable():
-        pytest.skip(reason)
+    requires(Requirement("s3-server", rewind.why_not_measurable))
     results: Result = {"when": "", "command": "", "machine": "", "settings": "", "failed": []}
     rewind.measure(rewind.Size(4 << 20, files=20, writes_per_file=30), results, print)
     assert results["failed"] == []

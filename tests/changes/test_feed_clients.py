@@ -25,7 +25,7 @@ from jepsen.nodes import released
 from tests.changes.test_feed_on_servers import lines
 from tests.kit.processes import Cluster, eventually
 from tests.kit.products import Dqlite, Options
-from tests.kit.released import TODAYS, exchange, released_server, released_source
+from tests.kit.released import TODAYS, exchange, released_server
 from tests.kit.users import UserClient, found
 
 pytestmark = pytest.mark.process
@@ -187,7 +187,7 @@ def test_positions_and_drivers_of_the_second_release_resume_a_transaction() -> N
                     assert ids(islice(feed, 2)) == [([], False), ([2], False)]
                 exchange(old, old.members[0], TODAYS)
         command = [sys.executable, "-c", program, f"dqlite://{endpoint}/{name}", since]
-        folder = released_source(released.SECOND)
+        folder = released.source(released.SECOND)
         assert subprocess.check_output(command, cwd=folder, text=True, timeout=60) == "[] 1\n"
 
 

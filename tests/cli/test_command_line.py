@@ -15,6 +15,7 @@ from dqlite_py.cli.main import COMMANDS, main
 from dqlite_py.cli.server import why_stopped
 from dqlite_py.errors import CorruptFile, DamagedTail, InvariantBroken, StartRefused
 from dqlite_py.journal import token_file
+from tests.kit.requirements import ROOT_USER
 
 NOBODY = 65534
 
@@ -203,7 +204,7 @@ def test_a_directory_without_a_server_is_answered_with_those_beside_it(
         assert line.endswith(f"perhaps --data-dir {tmp_path}/n1.dqlite")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can be another user")
+@pytest.mark.requires(ROOT_USER)
 def test_the_token_of_another_user_names_that_user(tmp_path, capsys) -> None:
     (tmp_path / "data").mkdir(mode=0o700)
     (tmp_path / "data" / "token").write_bytes(token_file.encode("open-sesame"))

@@ -11,11 +11,10 @@ import pytest
 
 from dqlite_py.cli import demo_cluster
 from tests.kit.processes import eventually, run
-from tests.kit.products import under_test
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(under_test().name != "dqlite", reason="about this project's own demo"),
+    pytest.mark.dqlite_only,
 ]
 
 DEMO = (sys.executable, "-m", "dqlite_py", "demo")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cli.main import COMMANDS, main
+from tests.kit.requirements import require_program
 
 
 @pytest.fixture(scope="module")
@@ -28,9 +28,7 @@ def test_each_command_has_a_page(folder: Path) -> None:
 
 
 def test_groff_finds_no_fault_and_shows_what_help_says(folder: Path) -> None:
-    groff = shutil.which("groff")
-    if groff is None:
-        pytest.skip("groff of the Debian package groff-base is not installed")
+    groff = require_program("groff", "groff-base")
     pages = sorted(map(str, folder.iterdir()))
     checked = subprocess.run(
         [groff, "-man", "-ww", "-z", *pages], capture_output=True, text=True, check=False
@@ -46,15 +44,18 @@ def test_groff_finds_no_fault_and_shows_what_help_says(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_a_shells_own_parser_takes_the_completion(
+def test_a_completion_script_is_printed(shell: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["completion", shell]) == 0
+    assert f"_DQLITE_PY_COMPLETE={shell}_complete" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+def test_the_shell_parses_its_completion_script(
     shell: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    path = require_program(shell, shell)
     assert main(["completion", shell]) == 0
-    printed = capsys.readouterr().out
-    assert f"_DQLITE_PY_COMPLETE={shell}_complete" in printed
-    if program := shutil.which(shell):
-        done = subprocess.run([program, "-n"], input=printed, text=True, check=False)
-        assert done.returncode == 0
+    subprocess.run([path, "-n"], input=capsys.readouterr().out, text=True, check=True)
 
 
 def test_bash_completes_a_flag(tmp_path: Path) -> None:

@@ -16,7 +16,6 @@ from contextlib import closing, redirect_stderr, redirect_stdout
 from io import StringIO
 from pathlib import Path
 from select import select
-from shutil import which
 from typing import Any, NamedTuple
 
 import pytest
@@ -29,6 +28,7 @@ from dqlite_py.cli.sql import AT_ONCE_BYTES, DOTS, whole
 from dqlite_py.cli.sql_prompt import Words
 from dqlite_py.client import Connection
 from tests.kit.fake_sql import FakeSql
+from tests.kit.requirements import program
 
 CONTROL = re.compile(r"\x1b(?:\[[0-9;?]*[a-zA-Z]|[^\[])")
 DRINKS = """\
@@ -105,7 +105,7 @@ def test_each_mode_prints_plain_text_into_a_pipe(service: FakeSql, database: str
     )
 
 
-@pytest.mark.skipif(which("sqlite3") is None, reason="needs Debian's sqlite3")
+@pytest.mark.requires(program("sqlite3", "sqlite3"))
 @pytest.mark.parametrize(
     "flags",
     [

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.kit.requirements import not_applicable
 from tests.kit.sql_drivers import Driver
 
 FAMILY = """
@@ -95,7 +96,7 @@ def test_a_dump_is_loaded_whatever_the_order_of_its_tables(driver: Driver) -> No
 
 def test_the_url_and_the_arguments_ask_for_foreign_keys(driver: Driver) -> None:
     if driver.kind == "sqlite3":
-        pytest.skip("sqlite3 has no such argument")
+        not_applicable("sqlite3 has no such argument")
     connection = driver.connect(foreign_keys=True)
     connection.executescript(FAMILY)
     assert one(connection, "PRAGMA foreign_keys") == (1,)
@@ -288,7 +289,7 @@ def test_without_a_level_of_isolation_each_statement_is_kept(driver: Driver) -> 
 
 def test_levels_of_isolation_can_change(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio":
-        pytest.skip("what may ask a server can not be set")
+        not_applicable("what may ask a server can not be set")
     for level in ("DEFERRED", "IMMEDIATE", None, "EXCLUSIVE", ""):
         connection.isolation_level = level
         connection.execute("INSERT INTO parent(name) VALUES('bob')")
@@ -301,7 +302,7 @@ def test_levels_of_isolation_can_change(driver: Driver, connection: Any) -> None
 
 def test_libraries_find_the_usual_control_of_transactions(driver: Driver) -> None:
     if driver.kind == "sqlite3" and sys.version_info < (3, 12):
-        pytest.skip("sqlite3 has no autocommit before Python 3.12")
+        not_applicable("sqlite3 has no autocommit before Python 3.12")
     usual = getattr(sqlite3, "LEGACY_TRANSACTION_CONTROL", -1)
     assert driver.connect().autocommit == usual
     assert driver.connect(isolation_level=None).autocommit == usual
@@ -385,7 +386,7 @@ def test_errors_are_those_of_sqlite3(connection: Any) -> None:
 
 def test_a_database_is_dumped_and_copied(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio":
-        pytest.skip("the twin has neither")
+        not_applicable("the twin has neither")
     again = sqlite3.connect(":memory:")
     again.executescript("\n".join(connection.iterdump()))
     copy = sqlite3.connect(":memory:")
@@ -397,7 +398,7 @@ def test_a_database_is_dumped_and_copied(driver: Driver, connection: Any) -> Non
 
 def test_what_is_of_one_machine_says_what_to_do_instead(driver: Driver, connection: Any) -> None:
     if driver.kind != "sync":
-        pytest.skip("sqlite3 has it, the twin has no such method")
+        not_applicable("sqlite3 has it, the twin has no such method")
     with pytest.raises(sqlite3.NotSupportedError, match="compute"):
         connection.create_function("double", 1, lambda value: 2 * value)
     assert connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) == 32_766
@@ -406,7 +407,7 @@ def test_what_is_of_one_machine_says_what_to_do_instead(driver: Driver, connecti
 
 def test_a_connection_may_be_of_a_class_of_the_programs(driver: Driver) -> None:
     if driver.kind == "asyncio":
-        pytest.skip("aconnect() makes its own")
+        not_applicable("aconnect() makes its own")
     connection = driver.connect(factory=type("Mine", (driver.module.Connection,), {"mine": True}))
     assert connection.mine
     assert one(connection, "SELECT 1") == (1,)
@@ -414,7 +415,7 @@ def test_a_connection_may_be_of_a_class_of_the_programs(driver: Driver) -> None:
 
 def test_a_value_too_large_for_a_request_is_never_to_be_run_again(driver: Driver) -> None:
     if driver.kind == "sqlite3":
-        pytest.skip("it takes a gigabyte")
+        not_applicable("it takes a gigabyte")
     for autocommit in (True, False):
         connection = driver.connect(autocommit=autocommit)
         connection.execute("CREATE TABLE IF NOT EXISTS file(content)")
@@ -504,7 +505,7 @@ def test_a_refused_release_can_be_mended(driver: Driver, connection: Any) -> Non
 # --- what threads, cursors and blobs do ----------------------------------------------------------
 def test_threads_that_share_a_connection_take_turns(driver: Driver) -> None:
     if driver.kind == "asyncio":
-        pytest.skip("an event loop has one thread")
+        not_applicable("an event loop has one thread")
     connection = driver.connect(check_same_thread=False, isolation_level=None)
     connection.execute("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 
@@ -522,7 +523,7 @@ def test_threads_that_share_a_connection_take_turns(driver: Driver) -> None:
 
 def test_a_cursor_may_be_of_a_class_of_the_programs(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio":
-        pytest.skip("its cursors are its own")
+        not_applicable("its cursors are its own")
     mine = type("Mine", (driver.module.Cursor,), {"mine": True})
     cursor = connection.cursor(mine)
     assert cursor.mine
@@ -560,7 +561,7 @@ def test_a_closed_connection_says_so_to_every_use(driver: Driver) -> None:
 
 def test_statements_are_traced(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio":
-        pytest.skip("the twin has no such method")
+        not_applicable("the twin has no such method")
     told: list[str] = []
     connection.set_trace_callback(told.append)
     connection.execute("INSERT INTO parent VALUES(7, 'eve')")
@@ -584,7 +585,7 @@ def test_a_schema_is_kept_without_a_commit_at_every_level(driver: Driver, level:
 
 def test_a_blob_is_read_and_written_like_a_sequence(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio":
-        pytest.skip("its blobs are awaited")
+        not_applicable("its blobs are awaited")
     connection.execute("INSERT INTO parent VALUES(5, CAST('0123456789' AS BLOB))")
     with connection.blobopen("parent", "name", 5) as blob:
         blob.seek(3)
@@ -609,7 +610,7 @@ def test_a_blob_is_read_and_written_like_a_sequence(driver: Driver, connection: 
 
 def test_a_dump_may_be_of_some_names_only(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio" or (driver.kind == "sqlite3" and sys.version_info < (3, 13)):
-        pytest.skip("iterdump() has no filter there")
+        not_applicable("iterdump() has no filter there")
     dumped = "\n".join(connection.iterdump(filter="par%"))
     assert "parent" in dumped
     assert "child" not in dumped
@@ -617,7 +618,7 @@ def test_a_dump_may_be_of_some_names_only(driver: Driver, connection: Any) -> No
 
 def test_what_needs_python_on_the_server_may_be_taken_back(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio":
-        pytest.skip("the twin has no such methods")
+        not_applicable("the twin has no such methods")
     connection.set_authorizer(None)
     connection.set_progress_handler(None, 100)
     if driver.kind == "sync":
@@ -633,7 +634,7 @@ def test_what_needs_python_on_the_server_may_be_taken_back(driver: Driver, conne
 
 def test_arguments_of_sqlite3_are_taken_by_position(driver: Driver) -> None:
     if driver.kind != "sync":
-        pytest.skip("newer Pythons warn of it")
+        not_applicable("newer Pythons warn of it")
     connection = driver.module.connect(driver.place, 5, sqlite3.PARSE_COLNAMES, None)
     assert connection.isolation_level is None
     connection.close()

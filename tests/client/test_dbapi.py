@@ -11,6 +11,7 @@ import pytest
 
 import dqlite_py
 from dqlite_py import client
+from tests.kit.requirements import not_applicable
 from tests.kit.sql_drivers import Driver
 
 TREE = {
@@ -71,7 +72,7 @@ def test_a_cursor_describes_rows_and_only_rows(connection: Any) -> None:
 
 def test_declared_types_equal_the_type_objects(driver: Driver) -> None:
     if driver.kind == "sqlite3":
-        pytest.skip("sqlite3 tells no types")
+        not_applicable("sqlite3 tells no types")
     connection = driver.connect()
     connection.execute("CREATE TABLE t (a VARCHAR(9), b BLOB, c INT, d TIMESTAMP, e)")
     cursor = connection.execute("SELECT * FROM t")
@@ -183,7 +184,7 @@ def test_true_is_one_and_buffers_are_blobs(connection: Any) -> None:
 
 def test_dates_become_iso_text(driver: Driver) -> None:
     if driver.kind == "sqlite3":
-        pytest.skip("sqlite3's adapters are deprecated")
+        not_applicable("sqlite3's adapters are deprecated")
     values = (
         client.Date(2026, 2, 3),
         client.Time(4, 5, 6),
@@ -292,7 +293,7 @@ def test_a_wrong_number_of_parameters_is_the_callers_mistake(
     driver: Driver, connection: Any, parameters: tuple[int, ...]
 ) -> None:
     if driver.kind != "sqlite3" and parameters == ():
-        pytest.skip("SQLite itself takes what is not given for NULL")
+        not_applicable("SQLite itself takes what is not given for NULL")
     with pytest.raises(driver.module.ProgrammingError):
         connection.execute("SELECT ?, ?", parameters)
 

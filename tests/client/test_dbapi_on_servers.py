@@ -13,6 +13,7 @@ import pytest
 from dqlite_py import client
 from tests.client.test_dbapi import *  # noqa: F403
 from tests.kit.processes import Cluster
+from tests.kit.requirements import not_applicable
 from tests.kit.sql_drivers import Driver
 
 pytestmark = pytest.mark.process
@@ -73,7 +74,7 @@ def test_a_database_goes_in_that_is_too_large_for_a_transaction(
     driver: Driver, tmp_path: Path
 ) -> None:
     if driver.kind == "asyncio":
-        pytest.skip("files are for threads that may wait")
+        not_applicable("files are for threads that may wait")
     old = sqlite3.connect(":memory:")
     old.execute("CREATE TABLE heap (piece BLOB)")
     old.executemany("INSERT INTO heap VALUES (zeroblob(?))", [(700_000,)] * 80)

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.machines import Machine, Machines, why_no_machines
-from tests.kit.slow_links import SlowLinks, why_no_slow_links
+from tests.kit.machines import Machine, Machines
+from tests.kit.requirements import NETWORK_NAMESPACES, TUN_DEVICE, requires
+from tests.kit.slow_links import SlowLinks
 
 ONE_WAY_MS, LOSS_PERCENT = 100, 5
 LEVEL_S = 600.0
@@ -75,8 +76,7 @@ def _catches_up(machines: Machines, links: SlowLinks, what: str) -> int:
 @pytest.mark.process
 @pytest.mark.timeout(1200)  # a busy machine puts slowly
 def test_a_member_at_200_ms_and_5_percent_loss_catches_up(tmp_path: Path) -> None:
-    if reason := why_no_machines() or why_no_slow_links():
-        pytest.skip(reason)
+    requires(NETWORK_NAMESPACES, TUN_DEVICE)
     with Machines(3, tmp_path) as machines:
         peers = {
             f"n{number}": f"http://{end.address}:2380" for number, end in enumerate(machines.ends)

@@ -11,7 +11,8 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.version import SERVER_VERSION
 from tests.kit.etcd_client import EtcdClient, Refused
 from tests.kit.processes import REPOSITORY, Cluster, NeverHappened
-from tests.kit.products import NEWER, Dqlite, Etcd, Options, Product, why_not
+from tests.kit.products import NEWER, Dqlite, Etcd, Options, Product
+from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process
 
@@ -25,8 +26,7 @@ MOST_PUTS = 2000  # etcd counts what it has written every 100 ms, however much m
 def product(request: pytest.FixtureRequest) -> Product:
     if request.param == "here":
         return Dqlite()
-    if missing := why_not(NEWER):
-        pytest.skip(missing)
+    requires(real_etcd(NEWER))
     return Etcd(NEWER)
 
 

@@ -28,8 +28,8 @@ from tests.kit.products import (
     EtcdVersion,
     Options,
     under_test,
-    why_not,
 )
+from tests.kit.requirements import not_applicable, real_etcd, requires
 
 pytestmark = pytest.mark.process
 
@@ -129,9 +129,7 @@ def _shown(text: str, line: Line) -> str:
 @pytest.fixture(scope="module", params=VERSIONS)
 def version(request: pytest.FixtureRequest) -> EtcdVersion:
     """Of etcd and its etcdctl."""
-    missing = why_not(request.param)
-    if missing:
-        pytest.skip(missing)
+    requires(real_etcd(request.param))
     found: EtcdVersion = request.param
     return found
 
@@ -163,7 +161,7 @@ def test_a_command_prints_what_it_prints_of_etcd(
 ) -> None:
     # Both etcdctls print what JSON shows, each in its way.
     if version == OLDER and form != "json" and not request.config.getoption("--long"):
-        pytest.skip("long: `make sim` runs it")
+        not_applicable("only --long compares this output format of the older etcdctl")
     for side in sides:
         side.begin(form)
     with ThreadPoolExecutor(len(sides)) as pool:

@@ -36,7 +36,8 @@ from typing import Any
 import pytest
 
 from tests.kit.processes import Cluster
-from tests.kit.products import OLDER, VERSIONS, Etcd, EtcdVersion, under_test, why_not
+from tests.kit.products import OLDER, VERSIONS, Etcd, EtcdVersion, under_test
+from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process
 
@@ -122,9 +123,7 @@ def fields_of(text: str) -> list[Any]:
 @pytest.fixture(scope="module", params=VERSIONS)
 def clients(request: pytest.FixtureRequest) -> Iterator[Clients]:
     """Both stores see the same requests through the whole module, so they stay equal."""
-    missing = why_not(request.param)
-    if missing:
-        pytest.skip(missing)
+    requires(real_etcd(request.param))
     with Cluster(under_test(), 1) as ours, Cluster(Etcd(request.param), 1) as theirs:
         pair = [HttpClient(cluster.start().members[0].address.client) for cluster in (ours, theirs)]
         yield Clients(pair[0], pair[1], request.param)

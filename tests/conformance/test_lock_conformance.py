@@ -22,7 +22,8 @@ from tests.conformance.test_gateway_differential import Clients, HttpClient, lin
 from tests.kit.etcd_client import EtcdClient, Refused
 from tests.kit.lock_client import ELECTION, LOCK
 from tests.kit.processes import Cluster
-from tests.kit.products import VERSIONS, Etcd, under_test, why_not
+from tests.kit.products import VERSIONS, Etcd, under_test
+from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process
 
@@ -33,8 +34,7 @@ LEASE, OTHER, NEGATIVE, UNKNOWN = 31, 0x7FFF, -5, 404
 @pytest.fixture(scope="module", params=VERSIONS)
 def clusters(request: pytest.FixtureRequest) -> Iterator[tuple[Cluster, Cluster]]:
     """Both stores see the same writes through the whole module, so they stay equal."""
-    if missing := why_not(request.param):
-        pytest.skip(missing)
+    requires(real_etcd(request.param))
     with Cluster(under_test()) as ours, Cluster(Etcd(request.param), 1) as theirs:
         for cluster in (ours.start(), theirs.start()):
             for lease in (LEASE, OTHER, NEGATIVE):

@@ -9,7 +9,8 @@ import pytest
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.etcd_client import EtcdClient, Refused
 from tests.kit.processes import Cluster
-from tests.kit.products import VERSIONS, Etcd, Options, under_test, why_not
+from tests.kit.products import VERSIONS, Etcd, Options, under_test
+from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process
 
@@ -21,8 +22,7 @@ SLACK_BYTES = 1  # the id that etcd gives a request has nine bytes or ten
 
 @pytest.fixture(scope="module", params=VERSIONS)
 def clients(request: pytest.FixtureRequest) -> Iterator[tuple[EtcdClient, EtcdClient]]:
-    if missing := why_not(request.param):
-        pytest.skip(missing)
+    requires(real_etcd(request.param))
     options = Options(extra=FLAGS)
     with (
         Cluster(under_test(), 1, options=options) as ours,

@@ -14,7 +14,8 @@ import pytest
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.etcd_client import EtcdClient, Stream
 from tests.kit.processes import Cluster
-from tests.kit.products import VERSIONS, EtcdVersion, why_not
+from tests.kit.products import VERSIONS, EtcdVersion
+from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process
 
@@ -24,8 +25,7 @@ END = b"~end"  # outside every interval that a conversation watches: no order be
 
 @pytest.fixture(params=VERSIONS)
 def etcd_version(request: pytest.FixtureRequest) -> EtcdVersion:
-    if missing := why_not(request.param):
-        pytest.skip(missing)
+    requires(real_etcd(request.param))
     found: EtcdVersion = request.param
     return found
 

@@ -20,7 +20,8 @@ from tests.differential.pair import Pair
 from tests.differential.search import Search
 from tests.differential.servers import Servers
 from tests.differential.steps import Step
-from tests.kit.products import OLDER, VERSIONS, under_test, why_not
+from tests.kit.products import OLDER, VERSIONS
+from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process
 
@@ -55,9 +56,7 @@ class Running:
 
 @pytest.fixture(scope="module", params=VERSIONS)
 def running(request: pytest.FixtureRequest) -> Iterator[Running]:
-    missing = why_not(request.param)
-    if missing:
-        pytest.skip(missing)
+    requires(real_etcd(request.param))
     with Servers(request.param) as servers:
         found = Running(servers)
         # Only now is nothing compacted yet. 3.7 takes a compaction at 0, and from then on the
@@ -74,10 +73,9 @@ def test_what_was_found_is_not_found_again(running: Running, shows: str, steps: 
 
 
 @pytest.mark.parametrize("accepted", ACCEPTED, ids=lambda one: one.name)
+@pytest.mark.dqlite_only
 def test_an_accepted_difference_is_there(running: Running, accepted: Accepted) -> None:
     """Where an etcd does not differ so, the same is asked, and answered alike."""
-    if under_test().name == "etcd":
-        pytest.skip("about this project's server")
     before = running.pair.tally.accepted.get(accepted.name, 0)
     assert running.search.run(MEANT[accepted.name]) is None
     met = running.pair.tally.accepted.get(accepted.name, 0) > before

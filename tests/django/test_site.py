@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import DOCS, Typist, why_nobody_can_type
+from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, Typist
 from tests.kit.machines import Machine, Machines
 from tests.kit.processes import eventually
+from tests.kit.requirements import require_module, requires
 
 pytestmark = pytest.mark.process
 
@@ -49,9 +50,8 @@ def leader(machines: Machines) -> Machine:
 
 
 def test_a_site_goes_on_when_the_leader_is_killed(tmp_path: Path) -> None:
-    pytest.importorskip("django")
-    if reason := why_nobody_can_type():
-        pytest.skip(reason)
+    require_module("django")
+    requires(*PAGE_REQUIREMENTS)
     with Machines(3, tmp_path) as machines, ThreadPoolExecutor(1) as thread:
         typist = Typist(machines)
         typist.found()

@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
-django = pytest.importorskip("django")
+from tests.kit.requirements import require_module
+
+django = require_module("django")
 
 from django.conf import settings  # noqa: E402
 from django.core.exceptions import ImproperlyConfigured  # noqa: E402

@@ -19,21 +19,25 @@ and how the block is run:
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
-import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.kit.machines import Machine, Machines, why_no_machines
+from tests.kit.machines import Machine, Machines
 from tests.kit.processes import REPOSITORY
 from tests.kit.products import READY_TEXT
+from tests.kit.requirements import ETCD, NETWORK_NAMESPACES, program
 
 DOCS = REPOSITORY / "docs"
 FENCE = re.compile(r"^```(.*?)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 OWN_NAME = re.compile(r"(--name |^name: )n1\b", re.MULTILINE)
-PROGRAMS = ("curl", "etcdctl", "openssl", "sqlite3")  # that pages use
+# The requirements of a test that runs the commands of a page. etcdctl comes with etcd.
+PAGE_REQUIREMENTS = (
+    *(program(name, name) for name in ("curl", "openssl", "sqlite3")),
+    ETCD,
+    NETWORK_NAMESPACES,
+)
 # How a block is run, by its language.
 RUN = {
     "sh": "set -euo pipefail\n{text}",
@@ -79,13 +83,6 @@ def blocks(page: Path) -> list[Block]:
         line = text.count("\n", 0, fence.start()) + 1
         found.append(Block(f"{page.name}, line {line}", language, tuple(words), fence[2]))
     return found
-
-
-def why_nobody_can_type() -> str:
-    """Return what this machine lacks for it; empty if nothing."""
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    missing = [name for name in PROGRAMS if shutil.which(name, path=path) is None]
-    return f"not installed: {', '.join(missing)}" if missing else why_no_machines()
 
 
 def member_command(number: int) -> str:
@@ -155,8 +152,8 @@ class Typist:
                 raise AssertionError(f"{block.place}: {done}")
 
     def _can_run(self, block: Block) -> bool:
-        program = block.named("needs")
-        is_there = not program or shutil.which(program) is not None
+        needed = block.named("needs")
+        is_there = not needed or shutil.which(needed) is not None
         return is_there and (self.has_time or "long" not in block.words)
 
     def _ready(self) -> None:

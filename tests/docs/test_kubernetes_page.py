@@ -12,10 +12,10 @@ import pytest
 import yaml
 
 from tests.docs.control_plane import ControlPlane, programs
-from tests.docs.pages import DOCS, Block, Typist, blocks, why_nobody_can_type
+from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, Block, Typist, blocks
 from tests.kit.machines import Machines
 from tests.kit.processes import REPOSITORY, eventually
-from tests.kit.toolchains import NotBuilt
+from tests.kit.requirements import requires
 
 # What k3s hands on to kube-apiserver when its datastore is an etcd.
 K3S = {
@@ -30,10 +30,7 @@ PODS = 6
 
 @pytest.fixture(scope="module")
 def folder(request: pytest.FixtureRequest) -> Path:
-    try:
-        return programs(build=request.config.getoption("--long"))
-    except NotBuilt as missing:
-        pytest.skip(str(missing))
+    return programs(build=request.config.getoption("--long"))
 
 
 def block(words: str) -> Block:
@@ -67,8 +64,7 @@ def take_manifests(plane: ControlPlane) -> None:
 
 @pytest.mark.process
 def test_a_control_plane_lives_on_it(folder: Path, tmp_path: Path) -> None:
-    if reason := why_nobody_can_type():
-        pytest.skip(reason)
+    requires(*PAGE_REQUIREMENTS)
     with Machines(4, tmp_path) as machines:
         certify(machines)
         typist = Typist(machines)

@@ -9,11 +9,13 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.config.sources import flag_names
-from tests.docs.pages import DOCS, RUN, Typist, blocks, why_nobody_can_type
+from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, RUN, Block, Typist, blocks
 from tests.kit.machines import Machines
 from tests.kit.processes import REPOSITORY
+from tests.kit.requirements import require_program, requires
 
 MACHINES = 4
+DEBIAN_PACKAGES = {"age-keygen": "age", "go": "golang", "java": "default-jdk", "node": "nodejs"}
 # Pages with a test of their own, which knows what to make of their commands.
 ELSEWHERE = {
     "certificates.md",
@@ -40,8 +42,7 @@ ALONE = [page for page in PAGES if starts_or_ends_servers(page)]
 
 @pytest.fixture
 def typist(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Typist]:
-    if reason := why_nobody_can_type():
-        pytest.skip(reason)
+    requires(*PAGE_REQUIREMENTS)
     with Machines(MACHINES, tmp_path) as machines:
         yield Typist(machines, has_time=bool(request.config.getoption("--long")))
 
@@ -61,6 +62,21 @@ def test_a_page_that_starts_servers_does_what_it_says(typist: Typist, page: Path
     if 1 not in first.machines or "alone" in first.words:
         typist.found()
     typist.follow(page)
+
+
+@pytest.mark.parametrize(
+    "block",
+    [
+        pytest.param(block, id=block.place, marks=[pytest.mark.long] * ("long" in block.words))
+        for page in sorted(DOCS.glob("*.md"))
+        for block in blocks(page)
+        if block.named("needs")
+    ],
+)
+def test_an_optional_block_has_its_program(block: Block) -> None:
+    """The tests above leave out a block whose program is missing; this one reports the skip."""
+    name = block.named("needs")
+    require_program(name, DEBIAN_PACKAGES.get(name, name))
 
 
 def test_the_page_of_settings_names_flags_that_there_are() -> None:

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.install.roots import Root, booted, why_no_roots
+from tests.install.roots import SYSTEMD_MACHINES, Root, booted
+from tests.kit.requirements import requires
 
 
 @pytest.fixture(scope="session")
@@ -19,7 +20,6 @@ def may_build(request: pytest.FixtureRequest) -> bool:
 @pytest.fixture
 def machine(tmp_path: Path) -> Iterator[Root]:
     """One machine that runs systemd, and has no packages to install from."""
-    if reason := why_no_roots():
-        pytest.skip(reason)
+    requires(*SYSTEMD_MACHINES)
     with booted(1, tmp_path) as (root,):
         yield root

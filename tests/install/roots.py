@@ -20,8 +20,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from tests.install import cgroups
-from tests.kit.machines import Machine, Machines, why_no_machines
+from tests.kit.machines import Machine, Machines
 from tests.kit.processes import REPOSITORY, eventually
+from tests.kit.requirements import MOUNTS, NETWORK_NAMESPACES, Requirement, program
 from tests.kit.toolchains import NotBuilt, cache
 
 HERE = Path(__file__).parent
@@ -61,20 +62,23 @@ sys.exit(main())
 """
 
 
-def why_no_roots() -> str:
-    """Return why there can be none here; empty if there can."""
-    if reason := why_no_machines():
-        return reason
-    if not all(Path("/", name).is_symlink() for name in LINKS[:3]):
-        return "a Linux whose programs are all in /usr is needed"
-    probe = ["unshare", "--mount", "mount", "-t", "tmpfs", "none", "/mnt"]
-    if subprocess.run(probe, capture_output=True, check=False).returncode:
-        return "nothing can be mounted here"
-    if not SYSTEMD.exists():
-        return "the Debian package systemd is not installed"
-    if cgroups.own_cgroup() is None:
-        return "systemd needs a writable cgroup v2 hierarchy"
-    return ""
+def _why_no_merged_usr() -> str:
+    is_merged = all(Path("/", name).is_symlink() for name in LINKS[:3])
+    return "" if is_merged else "use a distribution whose programs are all in /usr"
+
+
+def _why_no_cgroups() -> str:
+    return "" if cgroups.own_cgroup() else "systemd needs a writable cgroup v2 hierarchy"
+
+
+# The requirements of a test that boots these machines.
+SYSTEMD_MACHINES = (
+    NETWORK_NAMESPACES,
+    MOUNTS,
+    Requirement("merged-usr", _why_no_merged_usr),
+    program("systemd", "systemd", also_in=[SYSTEMD.parent]),
+    Requirement("cgroups", _why_no_cgroups),
+)
 
 
 def wheels() -> Path:
@@ -109,7 +113,7 @@ def _downloaded(*groups: str) -> Path:
             check=False,
         )
         if done.returncode:
-            raise NotBuilt(f"packages are not to be had from their registry: {done.stderr[-200:]}")
+            raise NotBuilt("pip:pinned-wheels", f"pip failed: {done.stderr[-200:]}")
         with suppress(OSError):  # another test run has made it meanwhile
             Path(scratch).rename(place)
     finally:

@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from jepsen.nodes import released
 from jepsen.nodes.released import SECOND
 from tests.docs.pages import DOCS, blocks
-from tests.install.roots import Root, booted, why_no_roots
+from tests.install.roots import SYSTEMD_MACHINES, Root, booted
 from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.products import etcd_binary
-from tests.kit.released import released_source
+from tests.kit.requirements import requires
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -27,8 +28,7 @@ PUT = "curl -sf --cacert /etc/dqlite-py/ca.crt --cert {0}.crt --key {0}.key {1}/
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[list[Root]]:
-    if reason := why_no_roots():
-        pytest.skip(reason)
+    requires(*SYSTEMD_MACHINES)
     with booted(3, tmp_path) as found:
         for machine in found:
             machine.link_program()
@@ -70,7 +70,7 @@ def type_section(title: str, machines: Sequence[Root]) -> None:
 
 
 def use_released_program(machine: Root) -> None:
-    shutil.copytree(released_source(SECOND), machine.path / "opt/released").chmod(0o755)
+    shutil.copytree(released.source(SECOND), machine.path / "opt/released").chmod(0o755)
     (paths,) = machine.program.glob("lib/*/site-packages/tests.pth")
     paths.write_text(paths.read_text().replace("/srv/dqlite_py", "/opt/released"))
 

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.install.roots import PYTHON, Root, roots, wheel_of_checkout, wheels, why_no_roots
+from tests.install.roots import PYTHON, SYSTEMD_MACHINES, Root, roots, wheel_of_checkout, wheels
 from tests.kit.processes import REPOSITORY, eventually
-from tests.kit.toolchains import NotBuilt
+from tests.kit.requirements import requires
 
 START_TIMEOUT_S = 120.0
 Instruction = tuple[str, str]
@@ -95,12 +95,8 @@ def _copy(words: list[str], stages: dict[str, Image], image: Image, context: Pat
 @pytest.mark.process
 @pytest.mark.timeout(1200)  # pip takes its time
 def test_the_image_serves_as_its_own_user(tmp_path: Path) -> None:
-    if reason := why_no_roots():
-        pytest.skip(reason)
-    try:
-        packages = wheels()
-    except NotBuilt as reason:
-        pytest.skip(str(reason))
+    requires(*SYSTEMD_MACHINES)
+    packages = wheels()
     context = tmp_path / "context"
     wheel_of_checkout(packages, context)
     with roots(2, tmp_path / "machines") as found:

@@ -16,9 +16,10 @@ import pytest
 import yaml
 
 from tests.docs.pages import DOCS, Block, blocks
-from tests.install.roots import Root, roots, why_no_roots
+from tests.install.roots import SYSTEMD_MACHINES, Root, roots
 from tests.kit.processes import eventually
-from tests.kit.toolchains import NotBuilt, go_program
+from tests.kit.requirements import requires
+from tests.kit.toolchains import go_program
 from tests.transfer.kine_writer import KineWriter, listed
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(1200)]  # pip's time
@@ -39,17 +40,14 @@ Type=notify
 ExecStart=/usr/local/bin/k3s server --disable-agent --flannel-backend=none
 """
 OBJECTS = 5
+HEALTH = "dqlite-py sql etcd -c 'SELECT 1'"
 
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[list[Root]]:
-    if reason := why_no_roots():
-        pytest.skip(reason)
-    try:
-        with roots(4, tmp_path) as found:
-            yield found
-    except NotBuilt as missing:
-        pytest.skip(str(missing))
+    requires(*SYSTEMD_MACHINES)
+    with roots(4, tmp_path) as found:
+        yield found
 
 
 def type_block(block: Block, machines: list[Root]) -> None:
@@ -71,7 +69,7 @@ def members(machine: Root) -> dict[str, dict[str, Any]]:
     return {row["name"]: row for row in rows}
 
 
-def test_the_page_makes_a_datastore_for_k3s(machines: list[Root], may_build: bool) -> None:
+def test_the_page_makes_a_datastore_for_k3s(machines: list[Root]) -> None:
     *three, alone = machines
     state_db = alone.path / STATE_DB
     state_db.parent.mkdir(parents=True)
@@ -83,25 +81,45 @@ def test_the_page_makes_a_datastore_for_k3s(machines: list[Root], may_build: boo
             type_block(block, machines)
             if CONFIG in block.text:
                 assert {*members(three[0])} == {"n1", "n2", "n3"}
-                k3s_goes_on_without_the_leader(three, may_build)
     assert {*members(three[0])} == {"n1", "n2", "n3"}
     count = "SELECT 'live', count(*) FROM kv WHERE key GLOB '/registry/*'"
     assert re.search(rf"live\W+{live}\b", alone.done(f'dqlite-py sql etcd -c "{count}"'))
 
 
-def k3s_goes_on_without_the_leader(machines: list[Root], may_build: bool) -> None:
-    """Make k3s's own calls, with the settings of the page, and let the leader lose power."""
-    try:
-        program = go_program("k3s", ".", build=may_build)
-    except NotBuilt as missing:
-        print(f"k3s's calls are not made: {missing}")
-        return
-    leader = next(name for name, row in members(machines[0]).items() if row["role"] == "leader")
-    (lost,) = (one for one in machines if one.name == leader)
+def install_datastore(machines: list[Root]) -> None:
+    """Follow the page up to and including the block that configures k3s."""
+    for block in blocks(PAGE):
+        if block.language == "sh" and "unrun" not in block.words:
+            type_block(block, machines)
+            if CONFIG in block.text:
+                return
+
+
+def datastore_flags(machine: Root) -> str:
+    config = yaml.safe_load((machine.path / CONFIG[1:]).read_text())
+    return " ".join(f"--{key}={value}" for key, value in config.items() if key != "token")
+
+
+def kill_leader(machines: list[Root]) -> Root:
+    leader = find_leader(machines)
+    leader.kill("dqlite-py.service")
+    return leader
+
+
+def find_leader(machines: list[Root]) -> Root:
+    name = next(name for name, row in members(machines[0]).items() if row["role"] == "leader")
+    return next(machine for machine in machines if machine.name == name)
+
+
+def test_k3s_calls_survive_the_loss_of_the_leader(machines: list[Root], may_build: bool) -> None:
+    """Make k3s's own datastore calls with the settings of the page while the leader is killed."""
+    program = go_program("k3s", ".", build=may_build)
+    machines = machines[:3]
+    install_datastore(machines)
+    lost = find_leader(machines)
     asking = next(one for one in machines if one is not lost)
     shutil.copy(program, asking.path / "local" / "k3s-calls")
-    config = yaml.safe_load((asking.path / CONFIG[1:]).read_text())
-    flags = " ".join(f"--{key}={value}" for key, value in config.items() if key != "token")
+    flags = datastore_flags(asking)
     until, printed = asking.path / "run" / "until", asking.path / "run" / "printed"
     os.mkfifo(until)
 
@@ -121,17 +139,16 @@ def k3s_goes_on_without_the_leader(machines: list[Root], may_build: bool) -> Non
     print(found)
     assert found["leader_elect"]
     assert len(found["versions"]) == len(machines)
-    k3s_servers_find_each_other([one for one in machines if one is not lost], flags, may_build)
-    lost.done("systemctl start dqlite-py")
 
 
-def k3s_servers_find_each_other(machines: list[Root], flags: str, may_build: bool) -> None:
-    """Start k3s's own code, on one machine after the other, up to where Kubernetes would begin."""
-    try:
-        program = go_program("k3s_start", ".", build=may_build, tags=K3S_TAGS)
-    except NotBuilt as missing:
-        print(f"k3s is not started: {missing}")
-        return
+def test_k3s_servers_share_their_bootstrap_data(machines: list[Root], may_build: bool) -> None:
+    """Run k3s's startup code on one machine after the other, while a member is down."""
+    program = go_program("k3s_start", ".", build=may_build, tags=K3S_TAGS)
+    install_datastore(machines)
+    lost = kill_leader(machines[:3])
+    machines = [machine for machine in machines[:3] if machine is not lost]
+    flags = datastore_flags(machines[0])
+    eventually(lambda: machines[0].run(HEALTH).returncode == 0, "a new leader", FAILOVER_S)
     authorities = set()
     for machine in machines:
         shutil.copy(program, machine.path / "local" / "k3s-start")
@@ -148,19 +165,11 @@ def k3s_servers_find_each_other(machines: list[Root], flags: str, may_build: boo
 @pytest.mark.timeout(5400)  # whoever builds it waits for that
 def test_whole_servers_of_k3s_go_on_without_the_leader(tmp_path: Path, may_build: bool) -> None:
     """Two of them serve Kubernetes on the settings of the page, while datastores lose power."""
-    if reason := why_no_roots():
-        pytest.skip(reason)
-    try:
-        program = go_program("k3s_start", "./server", build=may_build, tags=SERVER_TAGS)
-        with roots(3, tmp_path) as machines:
-            for block in blocks(PAGE):
-                if block.language == "sh" and "unrun" not in block.words:
-                    type_block(block, machines)
-                    if CONFIG in block.text:
-                        break
-            kubernetes_goes_on(machines, program)
-    except NotBuilt as missing:
-        pytest.skip(str(missing))
+    requires(*SYSTEMD_MACHINES)
+    program = go_program("k3s_start", "./server", build=may_build, tags=SERVER_TAGS)
+    with roots(3, tmp_path) as machines:
+        install_datastore(machines)
+        kubernetes_goes_on(machines, program)
 
 
 def kubernetes_goes_on(machines: list[Root], program: Path) -> None:
@@ -178,9 +187,7 @@ def kubernetes_goes_on(machines: list[Root], program: Path) -> None:
             serving[number % 2].done(f"kubectl create configmap c{number}")
 
     write(range(OBJECTS))
-    leader = next(name for name, row in members(machines[0]).items() if row["role"] == "leader")
-    (lost,) = (one for one in machines if one.name == leader)
-    lost.kill("dqlite-py.service")
+    lost = kill_leader(machines)
     write(range(OBJECTS, 2 * OBJECTS))
     lost.done("systemctl start dqlite-py")
     for machine in serving:

@@ -15,10 +15,11 @@ import pytest
 import yaml
 
 from dqlite_py.cli.main import main
-from tests.docs.pages import why_nobody_can_type
+from tests.docs.pages import PAGE_REQUIREMENTS
 from tests.docs.test_kubernetes_page import certify
 from tests.kit.machines import Machine, Machines
 from tests.kit.processes import REPOSITORY, eventually
+from tests.kit.requirements import requires
 
 DEPLOY = REPOSITORY / "deploy"
 MEMBERS = 3
@@ -86,8 +87,7 @@ def of_a_machine(folder: Path, number: int) -> dict[str, str]:
 @pytest.mark.process
 @pytest.mark.parametrize("file", ["statefulset.yaml", "static-pod.yaml"])
 def test_the_pods_are_a_cluster(file: str, tmp_path: Path) -> None:
-    if reason := why_nobody_can_type():
-        pytest.skip(reason)
+    requires(*PAGE_REQUIREMENTS)
     if file == "static-pod.yaml":
         spec, given = spec_of(file, "Pod"), of_a_machine
     else:

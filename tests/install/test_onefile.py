@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.install.roots import roots, why_no_roots
-from tests.kit.machines import Machine, Machines, why_no_machines
+from tests.install.roots import SYSTEMD_MACHINES, roots
+from tests.kit.machines import Machine, Machines
 from tests.kit.processes import REPOSITORY
+from tests.kit.requirements import NETWORK_NAMESPACES, Requirement, require_program, requires
 
 PROGRAMS = ["cat", "grep", "gzip", "ls", "mkdir", "mv", "rm", "sh", "sync", "tail", "tar"]
 BUILD_TIMEOUT_S = 1800.0
@@ -59,10 +60,8 @@ def why_not_run(machine: str) -> str:
 def program(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build the file for a machine."""
     machine = request.param
-    if reason := why_not_run(machine):
-        pytest.skip(reason)
-    if shutil.which("apt-get") is None:
-        pytest.skip("apt-get is needed, which brings Debian's Python")
+    requires(Requirement(f"qemu-{machine}", lambda: why_not_run(machine)))
+    require_program("apt-get", "apt")  # the build downloads Debian's Python with it
     folder = tmp_path_factory.mktemp("onefile")
     subprocess.run(
         ["sh", "onefile/build.sh", sys.executable, machine, str(folder)],
@@ -76,8 +75,7 @@ def program(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 @pytest.mark.long
 @pytest.mark.process
 def test_servers_and_sql_on_machines_without_python(program: Path, tmp_path: Path) -> None:
-    if reason := why_no_machines():
-        pytest.skip(reason)
+    requires(NETWORK_NAMESPACES)
     with Machines(2, tmp_path) as machines:
         for number, machine in enumerate(machines.all, 1):
             bare_root(machine.folder / "root", program)
@@ -102,8 +100,7 @@ def test_servers_and_sql_on_machines_without_python(program: Path, tmp_path: Pat
 @pytest.mark.long
 @pytest.mark.process
 def test_it_becomes_a_service_where_there_is_no_python(program: Path, tmp_path: Path) -> None:
-    if reason := why_no_roots():
-        pytest.skip(reason)
+    requires(*SYSTEMD_MACHINES)
     with roots(1, tmp_path) as (machine,):
         shutil.copy(program, machine.path / "tmp" / "file")
         install = "INSTALL_DQLITE_PY_PYTHON=/nowhere /tmp/file service install"

@@ -14,7 +14,7 @@ from tests.install.roots import INSTALL_TIMEOUT_S, build_environment, build_tool
 from tests.kit.ports import free_ports
 from tests.kit.processes import REPOSITORY, Cluster
 from tests.kit.products import EarlierDqlite
-from tests.kit.toolchains import NotBuilt
+from tests.kit.requirements import requires, unavailable
 
 # A program with a member of its own in it, which joins the others.
 PROGRAM = """
@@ -40,11 +40,8 @@ with node:
 def installed(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """Install from a repository's URL, or a wheel; what it needs is there already."""
     if request.param == "git" and not (REPOSITORY / ".git").exists():
-        pytest.skip("this is no clone")
-    try:
-        packages = build_tools()
-    except NotBuilt as missing:
-        pytest.skip(str(missing))
+        requires(unavailable("git-clone", "run the tests in a clone of the repository"))
+    packages = build_tools()
     source = f"git+file://{REPOSITORY}"
     if request.param == "wheel":
         source = wheel_of_checkout(packages, tmp_path / "wheel")

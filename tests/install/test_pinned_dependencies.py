@@ -13,9 +13,9 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from deploy.pin_requirements import PINS, groups
-from tests.install.roots import booted, wheel_of_checkout, wheels, why_no_roots
+from tests.install.roots import SYSTEMD_MACHINES, booted, wheel_of_checkout, wheels
 from tests.kit.processes import REPOSITORY
-from tests.kit.toolchains import NotBuilt
+from tests.kit.requirements import requires
 
 PIN = re.compile(r"([\w-]+)==(\S+)(?: ;[^\\\n]+)?(?: *\\\n +--hash=sha256:[0-9a-f]{64})+\n")
 INSTALL = "INSTALL_DQLITE_PY_SKIP_START=true sh install.sh --cluster-init --source"
@@ -52,12 +52,8 @@ def test_unpinned_extras_have_the_bounds_of_pyproject() -> None:
 @pytest.fixture
 def packages(tmp_path: Path) -> Path:
     """Return a copy of all pinned wheels that a test may change."""
-    if reason := why_no_roots():
-        pytest.skip(reason)
-    try:
-        return Path(shutil.copytree(wheels(), tmp_path / "wheels"))
-    except NotBuilt as missing:
-        pytest.skip(str(missing))
+    requires(*SYSTEMD_MACHINES)
+    return Path(shutil.copytree(wheels(), tmp_path / "wheels"))
 
 
 @pytest.mark.long

@@ -11,9 +11,10 @@ from random import Random
 
 import pytest
 
-from tests.install.roots import INSTALL, Root, booted, why_no_roots
+from tests.install.roots import INSTALL, SYSTEMD_MACHINES, Root, booted
 from tests.install.test_sandbox import BACKUPS, HOME, LONE, ROOT_HOME, SETTINGS, wait_for_backup
 from tests.kit.processes import eventually
+from tests.kit.requirements import require_module, requires
 
 pytestmark = pytest.mark.process
 
@@ -118,7 +119,7 @@ def test_a_service_with_a_settings_file_is_restored(machine: Root) -> None:
 
 @pytest.mark.long
 def test_encrypted_backups_restore_a_moment_and_a_new_machine(machine: Root) -> None:
-    pyrage = pytest.importorskip("pyrage")
+    pyrage = require_module("pyrage")
     identity = pyrage.x25519.Identity.generate()
     (machine.path / "root/key").write_text(f"{identity}\n")
     (machine.path / "root/key").chmod(0o600)
@@ -145,8 +146,7 @@ def test_encrypted_backups_restore_a_moment_and_a_new_machine(machine: Root) -> 
 @pytest.fixture
 def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Root]]:
     """Three services with the row 1. The first founded the cluster, unless all three did."""
-    if reason := why_no_roots():
-        pytest.skip(reason)
+    requires(*SYSTEMD_MACHINES)
     with booted(3, tmp_path) as machines:
         peers = ",".join(f"n{number}=https://10.0.0.{number}:2380" for number in (1, 2, 3))
         for number, machine in enumerate(machines, 1):

@@ -18,12 +18,12 @@ from dqlite_py.pb import admin_pb2, election_pb2, lock_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.etcd_client import Refused
 from tests.kit.processes import Cluster, eventually, run
-from tests.kit.products import Options, under_test
+from tests.kit.products import Options
 from tests.kit.users import UserClient, add_user, found, grant, grant_role
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(under_test().name != "dqlite", reason="stricter than etcd 3.5.1"),
+    pytest.mark.dqlite_only("stricter than etcd 3.5.1"),
 ]
 
 EMPTY = ("INVALID_ARGUMENT", "etcdserver: user name is empty")

@@ -18,13 +18,13 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.etcd_client import Refused
 from tests.kit.pki import Authority
 from tests.kit.processes import Cluster, ServerProcess
-from tests.kit.products import Options, under_test
+from tests.kit.products import Options
 from tests.kit.tls_servers import SecureDqlite, credentials
 from tests.kit.users import UserClient, add_user, found
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(under_test().name != "dqlite", reason="about this project's TLS"),
+    pytest.mark.dqlite_only,
 ]
 
 DENIED = "etcdserver: permission denied"

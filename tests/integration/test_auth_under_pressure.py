@@ -22,12 +22,12 @@ from dqlite_py.cluster.tokens import Token
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.redaction import WITHHELD
+from jepsen.nodes import released
 from jepsen.nodes.released import COMMITS
 from tests.embedded.test_embedded import node as embedded_node
 from tests.kit.etcd_client import Refused
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import TOKEN, Options
-from tests.kit.released import released_source
 from tests.kit.sql_client import SqlClient
 from tests.kit.sql_cluster import statement
 from tests.kit.users import WRITE, UserClient, add_user, found, grant, grant_role
@@ -162,7 +162,7 @@ def test_a_write_only_user_may_send_the_probe_and_no_other_query(site: Site) -> 
 
 @pytest.mark.parametrize("commit", COMMITS)
 def test_a_write_only_user_connects_with_a_released_driver(site: Site, commit: str) -> None:
-    source = released_source(commit)
+    source = released.source(commit)
     program = f"""if True:
         import dqlite_py
         assert dqlite_py.__file__.startswith({str(source)!r})
@@ -341,7 +341,7 @@ def test_programs_and_named_origins_write_through_the_gateway(open_server: Serve
 
 
 @pytest.mark.long
-@pytest.mark.skipif(bool(chromium.why_not()), reason="needs Debian's chromium")
+@pytest.mark.requires(chromium.CHROMIUM)
 def test_a_browser_writes_only_from_the_servers_own_origin(open_server: ServerProcess) -> None:
     endpoint = open_server.address.client
     script = """Promise.allSettled([

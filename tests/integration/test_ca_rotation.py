@@ -41,6 +41,7 @@ from tests.kit.provisioned import (
     rotate,
 )
 from tests.kit.released import released_server
+from tests.kit.requirements import MOUNTS, requires
 from tests.kit.tls_servers import secure_cluster
 
 pytestmark = pytest.mark.process
@@ -327,8 +328,7 @@ def test_a_rotation_survives_killed_members_and_interruptions(tmp_path: Path, of
 
 @pytest.mark.long
 def test_a_full_disk_changes_no_file_in_any_step(tmp_path: Path) -> None:
-    if run(["unshare", "--mount", "mount", "-t", "tmpfs", "none", str(tmp_path)]).returncode:
-        pytest.skip("mounting a small file system needs root")
+    requires(MOUNTS)
     script = """
         mount -t tmpfs -o size=128k none "$2" && cp -a "$1/." "$2" || exit 9
         dd if=/dev/zero of="$2/filler" bs=4k count=64 2>/dev/null

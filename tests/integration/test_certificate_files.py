@@ -15,7 +15,7 @@ from tests.kit.tls_servers import credentials, tls_server, under_tls
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(under_test().name != "dqlite", reason="about this project's TLS"),
+    pytest.mark.dqlite_only,
 ]
 
 

@@ -18,7 +18,7 @@ from tests.kit.tls_servers import tls_server, under_https
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(under_test().name != "dqlite", reason="about this project's TLS"),
+    pytest.mark.dqlite_only,
 ]
 
 SERIES = "dqlite_tls_certificate_expiry_timestamp_seconds"

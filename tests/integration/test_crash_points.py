@@ -115,10 +115,9 @@ def test_a_kill_during_snapshot_transfer_loses_nothing(slow_cluster: Cluster, vi
         assert generation(behind) > before, "the log sufficed: no snapshot was sent"
 
 
+@pytest.mark.dqlite_only("etcd starts all of its members together")
 def test_a_kill_during_join_leaves_a_server_that_joins_when_started_again() -> None:
     with Cluster(under_test()) as cluster:
-        if cluster.product.starts_together:
-            pytest.skip("members of this product do not join one by one")
         first, second, third = cluster.members
         first.start()
         first.client.put(b"before", b"joining")
@@ -136,10 +135,9 @@ def test_a_kill_during_join_leaves_a_server_that_joins_when_started_again() -> N
         assert_identical_files(cluster)
 
 
+@pytest.mark.dqlite_only("etcd starts all of its members together")
 def test_a_kill_of_the_first_server_during_a_join_is_survived() -> None:
     with Cluster(under_test()) as cluster:
-        if cluster.product.starts_together:
-            pytest.skip("members of this product do not join one by one")
         first, second, third = cluster.members
         first.start()
         first.client.put(b"before", b"joining")

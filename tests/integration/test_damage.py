@@ -19,9 +19,9 @@ from dqlite_py.journal import token_file
 from dqlite_py.journal.datadir import _check
 from dqlite_py.system.disk import OsDisk
 from tests.kit.processes import Cluster, ServerProcess, run
-from tests.kit.products import Dqlite, Options, under_test
+from tests.kit.products import Dqlite, Options
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 REFUSED = 1
 PUTS = 120
@@ -55,8 +55,6 @@ class Site:
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     """A lone server that has written, checkpointed and trimmed, then stopped."""
-    if under_test().name != "dqlite":
-        pytest.skip("about this project's own files")
     folder = tmp_path_factory.mktemp("damage")
     with Cluster(Dqlite(), size=1, options=Options(snapshot_count=40), directory=folder) as cluster:
         server = cluster.members[0]

@@ -7,15 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.kit.processes import Cluster, run
-from tests.kit.products import Dqlite, under_test
+from tests.kit.products import Dqlite
+from tests.kit.requirements import MOUNTS, requires
 
-pytestmark = pytest.mark.process
-
-
-@pytest.fixture(autouse=True)
-def _own_product() -> None:
-    if under_test().name != "dqlite":
-        pytest.skip("about this project's own data")
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 
 def test_data_moved_to_another_disk_and_linked_back_is_found(tmp_path: Path) -> None:
@@ -45,8 +40,8 @@ def test_data_moved_to_another_disk_and_linked_back_is_found(tmp_path: Path) -> 
 
 
 def test_a_disk_without_room_for_a_new_member_gets_nothing(tmp_path: Path) -> None:
-    if run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(tmp_path)]).returncode:
-        pytest.skip("a small file system can not be mounted here")
+    requires(MOUNTS)
+    assert run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(tmp_path)]).returncode == 0
     try:
         with Cluster(Dqlite(), size=1, directory=tmp_path) as cluster:
             refused = run(cluster.members[0].command)

@@ -15,7 +15,8 @@ import dqlite_py
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.etcd_client import Refused
-from tests.kit.processes import Cluster, ServerProcess, eventually, run
+from tests.kit.processes import Cluster, ServerProcess, eventually
+from tests.kit.requirements import USER_NAMESPACES, requires
 from tests.kit.scraping import page, scrape
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -30,8 +31,7 @@ _MOUNT = 'mkdir -p "$1" && mount -t tmpfs -o "size=$2m,mode=700" none "$1" && sh
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
     """Each server mounts its data directory in a mount namespace of its own."""
-    if run(["unshare", "-rm", "true"]).returncode:
-        pytest.skip("this user cannot create mount namespaces with util-linux's unshare")
+    requires(USER_NAMESPACES)
     with Cluster() as servers:
         for member, size_mib in zip(servers.members, SIZES_MIB, strict=True):
             mounting = ["sh", "-c", _MOUNT, "sh", str(member.address.data_dir), str(size_mib)]

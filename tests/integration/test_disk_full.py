@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sys
 from pathlib import Path
 
@@ -11,7 +10,7 @@ import pytest
 
 from tests.integration.full_disk_scenes import CANNOT_MOUNT, SCENES
 from tests.kit.processes import run
-from tests.kit.products import under_test
+from tests.kit.requirements import MOUNTS, USER_NAMESPACES, require_program, requires, unavailable
 
 pytestmark = pytest.mark.process
 
@@ -29,17 +28,15 @@ _UNSHARE = ["unshare", "--mount", *(() if os.getuid() == 0 else ("--user", "--ma
         ),
     ],
 )
+@pytest.mark.dqlite_only
 def test_servers_survive_full_disks(
     tmp_path: Path, scene: str, file_system: str, size: int
 ) -> None:
-    if under_test().name != "dqlite":
-        pytest.skip("about this project's own files")
-    if not shutil.which("unshare") or run([*_UNSHARE, "true"]).returncode:
-        pytest.skip("needs mount namespaces, and unshare of Debian's util-linux")
-    if file_system == "ext4" and not shutil.which("mkfs.ext4"):
-        pytest.skip("needs Debian's e2fsprogs")
+    requires(MOUNTS if os.getuid() == 0 else USER_NAMESPACES)
+    if file_system == "ext4":
+        require_program("mkfs.ext4", "e2fsprogs")
     module = [sys.executable, "-m", "tests.integration.full_disk_scenes"]
     done = run([*_UNSHARE, *module, scene, file_system, str(size), str(tmp_path)], 600.0)
     if done.returncode == CANNOT_MOUNT:
-        pytest.skip(f"a small {file_system} cannot be mounted here: {done.stderr.strip()}")
+        requires(unavailable(f"{file_system}-mounts", done.stderr.strip()))
     assert done.returncode == 0, done.stdout + done.stderr

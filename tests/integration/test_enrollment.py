@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import socket
 from collections.abc import Iterator
@@ -38,6 +37,7 @@ from tests.kit.provisioned import (
     rotate,
 )
 from tests.kit.released import released_server
+from tests.kit.requirements import ROOT_USER, requires
 
 pytestmark = pytest.mark.process
 
@@ -171,8 +171,7 @@ def test_a_joiner_that_is_installed_first_fetches_the_ca_later(
 
 
 def test_an_upgrade_lets_the_server_read_the_ca_key_but_not_the_client_key(tmp_path: Path) -> None:
-    if os.geteuid() != 0:
-        pytest.skip("changing the owner of a file needs root")
+    requires(ROOT_USER)
     with machines(tmp_path, 1) as (machine,):
         machine.derive()
         before = machine.files()

@@ -12,7 +12,7 @@ from tests.kit.etcd_client import CHANNEL_OPTIONS
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import under_test
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 KEYS = 6_000
 KEYS_A_PUT = 100
@@ -25,8 +25,6 @@ ONE = rpc.RangeRequest(key=b"k0000", range_end=b"k0001", serializable=True)
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[ServerProcess]:
-    if under_test().name == "etcd":
-        pytest.skip("about this project's own reader threads")
     with Cluster(under_test(), size=1) as cluster:
         (lone,) = cluster.start().members
         for first in range(0, KEYS, KEYS_A_PUT):

@@ -24,15 +24,9 @@ from tests.kit.lock_client import LockClient
 from tests.kit.pki import Authority
 from tests.kit.ports import free_ports
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
-from tests.kit.products import Dqlite, Options, under_test
+from tests.kit.products import Dqlite, Options
 
-pytestmark = pytest.mark.process
-
-
-@pytest.fixture(autouse=True)
-def _own_product() -> None:
-    if under_test().name != "dqlite":
-        pytest.skip("about this project's own command line")
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 
 def lone(directory: Path, *flags: str) -> Cluster:

@@ -21,7 +21,7 @@ from dqlite_py.system.disk import OsDisk
 from dqlite_py.vfs import frames
 from tests.kit.check import assert_identical_files, check
 from tests.kit.processes import Cluster, ServerProcess, eventually
-from tests.kit.products import Dqlite, under_test
+from tests.kit.products import Dqlite
 
 pytestmark = pytest.mark.process
 
@@ -97,9 +97,8 @@ def hand_leadership(cluster: Cluster, heir: ServerProcess) -> None:
     eventually(handed, f"{heir.name} leads")
 
 
+@pytest.mark.dqlite_only
 def test_a_followers_log_holds_the_pages_of_the_whole_database(tmp_path: Path) -> None:
-    if under_test().name != "dqlite":
-        pytest.skip("about this project's own log")
     with Cluster(Dqlite()) as cluster:
         cluster.start()
         # The first server has the log from its beginning: those that joined got a snapshot.

@@ -15,9 +15,9 @@ import pytest
 
 from tests.kit.etcd_client import EtcdClient
 from tests.kit.processes import Cluster, ServerProcess
-from tests.kit.products import Dqlite, under_test
+from tests.kit.products import Dqlite
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 TIMEOUT_S = 5.0
 GROWTH_MIB = 40
@@ -29,8 +29,6 @@ SETTINGS = b"\0\0\0\4\0\0\0\0\0"
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
-    if under_test().name != "dqlite":
-        pytest.skip("about this project's own ports")
     folder = tmp_path_factory.mktemp("garbage")
     with Cluster(Dqlite(), size=1, directory=folder) as cluster:
         (lone,) = cluster.members

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from jepsen.nodes.library import NoCompiler
 from jepsen.nodes.lossy_disk import LossyDisk
 from tests.kit.processes import Cluster
 
@@ -20,10 +19,7 @@ def test_puts_and_reads_are_answered_while_the_leaders_disk_stands_still(tmp_pat
         leader = cluster.members[0]
         leader.address.directory.mkdir(parents=True)
         disk = LossyDisk(leader.address.data_dir)
-        try:
-            environment = disk.environment()
-        except NoCompiler as missing:
-            pytest.skip(str(missing))
+        environment = disk.environment()
         leader.command = ["env", *(f"{k}={v}" for k, v in environment.items()), *leader.command]
         cluster.start()
         cluster.let_lead(leader)

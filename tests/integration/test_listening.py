@@ -11,9 +11,10 @@ import pytest
 
 from tests.kit.namespaces import apart, beside, can_be_apart
 from tests.kit.processes import Cluster, ServerProcess, run
-from tests.kit.products import Dqlite, under_test
+from tests.kit.products import Dqlite
+from tests.kit.requirements import requires, unavailable
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 CONNECT = """
 import socket, sys
@@ -29,10 +30,8 @@ DEBIAN = "127.0.0.1 localhost\n::1 localhost ip6-localhost\n"
 
 @pytest.fixture(autouse=True)
 def _own_network() -> None:
-    if under_test().name != "dqlite":
-        pytest.skip("about this project's own server")
     if not can_be_apart():
-        pytest.skip("this user may not make networks (unshare)")
+        requires(unavailable("network-namespaces", "this user cannot create them with unshare"))
 
 
 @contextmanager

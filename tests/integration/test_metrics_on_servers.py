@@ -21,12 +21,13 @@ from tests.abuse.attacks import BIG_KEY, GET_BIG, RANGE
 from tests.kit import raw_h2 as h2
 from tests.kit.etcd_client import EtcdClient, Refused
 from tests.kit.processes import Cluster, ServerProcess, eventually
-from tests.kit.products import Dqlite, Options, under_test
+from tests.kit.products import Dqlite, Options
 from tests.kit.raw_h2_client import RawConnection
+from tests.kit.requirements import not_applicable
 from tests.kit.scraping import Moves, Scrape, page, scrape
 from tests.kit.sql_client import SqlClient
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 OPTIONS = Options(
     heartbeat_ms=100,
@@ -96,8 +97,6 @@ MOVED, moved, is_shown = MOVES.names, MOVES.moved, MOVES.is_shown
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    if under_test().name != "dqlite":
-        pytest.skip("about this project's own metrics")
     with Cluster(Dqlite(), options=OPTIONS, proxied=True) as started:
         yield started.start()
 
@@ -452,5 +451,5 @@ def test_handshakes_that_fail(tmp_path) -> None:
 def test_every_series_has_been_seen_to_move(request: pytest.FixtureRequest) -> None:
     others = {item for item in request.session.items if item.module is request.module}
     if len(others) < 15:
-        pytest.skip("only when all tests of this file run")
+        not_applicable("only when all tests of this file run")
     assert set(SERIES) - MOVED == {*BRIEF, *SCHEDULED, *OF_BACKUPS, *DAMAGED, *OF_WITNESSES}

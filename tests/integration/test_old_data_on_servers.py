@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.kit.processes import Cluster, ServerProcess, addresses, eventually, run
-from tests.kit.products import Dqlite, Options, under_test
+from tests.kit.products import Dqlite, Options
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 # Patient, so that a busy machine does not elect leaders that the tests have not asked for.
 PATIENT = Options(heartbeat_ms=200, election_ms=2000)
@@ -24,8 +24,6 @@ WAIT_S = 60.0
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    if under_test().name != "dqlite":
-        pytest.skip("about this project's own files")
     with Cluster(Dqlite(), options=PATIENT, directory=tmp_path) as cluster:
         yield cluster.start()
 

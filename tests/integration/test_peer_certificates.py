@@ -9,12 +9,11 @@ import pytest
 
 from tests.kit.pki import Authority
 from tests.kit.processes import Cluster, run
-from tests.kit.products import under_test
 from tests.kit.tls_servers import peer_flags, secure_cluster
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(under_test().name != "dqlite", reason="about this project's TLS"),
+    pytest.mark.dqlite_only,
 ]
 
 LIMIT_S = 60.0

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.machines import Machine, Machines, why_no_machines
+from tests.kit.machines import Machine, Machines
 from tests.kit.processes import REPOSITORY, eventually
+from tests.kit.requirements import NETWORK_NAMESPACES, requires
 
 pytestmark = pytest.mark.process
 
@@ -31,8 +32,7 @@ def voters(machine: Machine, count: int) -> bool:
 
 
 def test_the_cluster_of_the_readme_survives_the_loss_of_a_machine(tmp_path: Path) -> None:
-    if reason := why_no_machines():
-        pytest.skip(reason)
+    requires(NETWORK_NAMESPACES)
     start, look, remove, grow = commands()
 
     def line(number: int) -> str:

@@ -17,6 +17,7 @@ from tests.backup.test_disasters import run_snapshot, snapshot
 from tests.kit.etcd_client import Refused
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import Dqlite, Options
+from tests.kit.requirements import MOUNTS, ROOT_USER
 
 pytestmark = pytest.mark.process
 
@@ -72,14 +73,13 @@ def test_a_cluster_goes_back_to_a_snapshot_and_the_other_server_rejoins(tmp_path
 
 
 @pytest.mark.long
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting and changing owners need root")
+@pytest.mark.requires(ROOT_USER, MOUNTS)
 def test_root_rolls_back_a_service_on_a_full_mount_point(tmp_path: Path) -> None:
     with Cluster(size=1) as cluster:
         (member,) = cluster.members
         data = member.address.data_dir
         data.mkdir(parents=True)
-        if run(["mount", "-t", "tmpfs", "-o", "size=200m", "tmpfs", str(data)]).returncode:
-            pytest.skip("a small file system cannot be mounted here")
+        assert run(["mount", "-t", "tmpfs", "-o", "size=200m", "tmpfs", str(data)]).returncode == 0
         try:
             member.start()
             member.client.put(b"key", b"good")

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from tests.kit.processes import REPOSITORY, Cluster, ServerProcess, eventually
-from tests.kit.products import Dqlite, under_test
+from tests.kit.products import Dqlite
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 HEARD_WITHIN_S = 20.0
 
@@ -56,8 +56,6 @@ def manager(tmp_path: Path) -> Iterator[Manager]:
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    if under_test().name != "dqlite":
-        pytest.skip("about this project's own process")
     with Cluster(Dqlite(), size=3) as unstarted:
         yield unstarted
 

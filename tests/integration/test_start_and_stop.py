@@ -10,9 +10,9 @@ from contextlib import suppress
 import pytest
 
 from tests.kit.processes import Cluster, ServerProcess, run
-from tests.kit.products import Dqlite, under_test
+from tests.kit.products import Dqlite
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 STOP_WITHIN_S = 5.0
 COLD_START_WITHIN_S = 1.5
@@ -26,8 +26,6 @@ def _starts_are_whole(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    if under_test().name != "dqlite":
-        pytest.skip("about this project's own command line")
     with Cluster(Dqlite()) as unstarted:
         yield unstarted
 

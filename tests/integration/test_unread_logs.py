@@ -9,15 +9,13 @@ from collections.abc import Iterator
 import pytest
 
 from tests.kit.processes import REPOSITORY, Cluster, ServerProcess, eventually
-from tests.kit.products import Dqlite, under_test
+from tests.kit.products import Dqlite
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only("etcd stops when its log is not read")]
 
 
 @pytest.fixture
 def server() -> Iterator[ServerProcess]:
-    if under_test().name != "dqlite":
-        pytest.skip("etcd stops when its log is not read")
     with Cluster(Dqlite(), size=1) as cluster:
         yield cluster.members[0]
 

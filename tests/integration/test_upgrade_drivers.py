@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from jepsen.nodes import released
 from jepsen.nodes.released import COMMITS
 from tests.integration import driver_program
 from tests.kit.processes import REPOSITORY, Cluster, ServerProcess, run
-from tests.kit.released import TODAYS, released_server, released_source, runs_as
+from tests.kit.released import TODAYS, released_server, runs_as
 
 pytestmark = pytest.mark.process
 
@@ -38,7 +39,7 @@ def todays_server() -> Iterator[ServerProcess]:
 def test_a_released_driver_works_with_todays_server(
     todays_server: ServerProcess, commit: str
 ) -> None:
-    assert_program_works(released_source(commit), todays_server, f"app-{commit}")
+    assert_program_works(released.source(commit), todays_server, f"app-{commit}")
 
 
 @pytest.mark.parametrize("commit", COMMITS)
@@ -56,5 +57,5 @@ def test_both_drivers_work_through_a_follower_of_the_other_version(commit: str) 
         cluster.start()
         for leader, follower in ((old, new), (new, old)):
             cluster.let_lead(leader)
-            assert_program_works(released_source(commit), follower, f"old-{follower.name}")
+            assert_program_works(released.source(commit), follower, f"old-{follower.name}")
             assert_program_works(REPOSITORY, follower, f"new-{follower.name}")

@@ -14,13 +14,14 @@ import pytest
 import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
+from jepsen.nodes import released
 from jepsen.nodes.released import COMMITS, SECOND
 from tests.backup.archives import moment_between_writes, wait_archived
 from tests.kit.check import check
 from tests.kit.etcd_client import CHANNEL_OPTIONS
 from tests.kit.processes import REPOSITORY, Cluster, ServerProcess, run
 from tests.kit.products import Options, Product
-from tests.kit.released import TODAYS, released_server, released_source, runs_as
+from tests.kit.released import TODAYS, released_server, runs_as
 from tests.kit.sql_client import SqlClient
 
 pytestmark = pytest.mark.process
@@ -114,11 +115,11 @@ def kill_and_start(cluster: Cluster, member: ServerProcess, product: Product) ->
 
 @pytest.mark.parametrize("commit", COMMITS)
 def test_the_directory_of_a_killed_release_opens_whole_and_can_be_handed_back(commit: str) -> None:
-    released = released_server(commit)
-    with Cluster(released, 1) as cluster:
+    release = released_server(commit)
+    with Cluster(release, 1) as cluster:
         (member,) = cluster.start().members
         create_shop(member)
-        for number, successor in enumerate((TODAYS, released)):
+        for number, successor in enumerate((TODAYS, release)):
             write_round(member, f"in-the-files-{number}")
             check(member.client, checkpoint=True)
             write_round(member, f"in-the-log-{number}")
@@ -152,7 +153,7 @@ def test_snapshots_and_archived_changes_of_the_second_release_open_whole(tmp_pat
         create_shop(member)
         write_round(member, "in-the-snapshot")
         wait_archived(member, folder)
-        snapshot_command(released_source(SECOND), "save", f"--dir={folder}", endpoints)
+        snapshot_command(released.source(SECOND), "save", f"--dir={folder}", endpoints)
         (saved,) = folder.glob("*.zip")
         saved_rows = rows_of(member)
         write_round(member, "archived-by-the-release")
@@ -182,14 +183,14 @@ def test_snapshots_and_archived_changes_of_the_second_release_open_whole(tmp_pat
 def test_a_snapshot_of_one_version_begins_a_cluster_of_the_other(
     tmp_path: Path, written_today: bool
 ) -> None:
-    path, released = tmp_path / "saved.zip", released_server(SECOND)
-    writer, reader = (TODAYS, released) if written_today else (released, TODAYS)
+    path, release = tmp_path / "saved.zip", released_server(SECOND)
+    writer, reader = (TODAYS, release) if written_today else (release, TODAYS)
     with Cluster(writer, 1) as cluster:
         (member,) = cluster.start().members
         create_shop(member)
         write_round(member, "first")
         written = content_of(member)
-        source = REPOSITORY if written_today else released_source(SECOND)
+        source = REPOSITORY if written_today else released.source(SECOND)
         snapshot_command(source, "save", path, f"--endpoints={member.address.client}")
     with restored(reader, path) as cluster:
         assert content_of(cluster.start().members[0]) == written

@@ -17,9 +17,10 @@ import dqlite_py
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import key_table
 from jepsen.client import Refused
+from jepsen.nodes import released
 from jepsen.nodes.released import COMMITS, SECOND
 from tests.kit.processes import Cluster, ServerProcess, run
-from tests.kit.released import TODAYS, exchange, released_server, released_source, runs_as
+from tests.kit.released import TODAYS, exchange, released_server, runs_as
 from tests.kit.sql_client import SqlClient
 from tests.kit.users import WRITE, UserClient, found, grant
 
@@ -122,7 +123,7 @@ def test_the_records_of_a_released_driver_are_bounded(commit: str, tmp_path: Pat
             connection.executescript("CREATE TABLE counter AS SELECT 0 AS n; CREATE TABLE t(a)")
         url = f"dqlite://{server.address.client}/app"
         command = [sys.executable, "-P", "-c", OLD_DRIVER, url]
-        environment = {**os.environ, "PYTHONPATH": str(released_source(commit))}
+        environment = {**os.environ, "PYTHONPATH": str(released.source(commit))}
         evicted = "INSERT INTO t VALUES(1) RETURNING rowid, zeroblob(500000)"
         send(server, "0:early", sql=evicted)
         assert run(command, 120.0, env=environment).returncode == 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -12,7 +12,6 @@ import pytest
 
 from tests.kit.pki import Authority
 from tests.kit.processes import ServerProcess, run
-from tests.kit.products import under_test
 from tests.kit.tls_servers import tls_server
 from tests.kit.toolchains import go_program
 
@@ -32,17 +31,15 @@ def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
 
 @pytest.mark.parametrize("section", FEWEST_CASES)
 @pytest.mark.parametrize("transport", ["clear", pytest.param("tls", marks=pytest.mark.long)])
+@pytest.mark.dqlite_only("etcd does not pass h2spec")
 def test_every_case_of_h2spec_passes(
     transport: str,
     section: str,
     request: pytest.FixtureRequest,
-    built: Callable[..., Path],
     may_build: bool,
 ) -> None:
-    if under_test().name == "etcd":
-        pytest.skip("etcd does not pass h2spec")
     package = "github.com/summerwind/h2spec/cmd/h2spec"
-    program = built(lambda: go_program("h2spec", package, build=may_build))
+    program = go_program("h2spec", package, build=may_build)
     server = request.getfixturevalue("server" if transport == "clear" else "secure")
     outcomes, output = h2spec(program, section, server, tls=transport == "tls")
     listing = "\n".join(f"{ill or 'passed':8} {name}" for name, ill in outcomes.items())

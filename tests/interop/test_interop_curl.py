@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -13,20 +13,18 @@ import pytest
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.pki import Authority
 from tests.kit.processes import ServerProcess, run
-from tests.kit.products import under_test
+from tests.kit.requirements import program
 from tests.kit.tls_servers import tls_server
-from tests.kit.toolchains import debian_program
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.requires(program("curl", "curl"))]
 
 CLEAR = {"http/1.1": "--http1.1", "h2c": "--http2-prior-knowledge"}
+CLEAR_CASES = [
+    "http/1.1",
+    pytest.param("h2c", marks=pytest.mark.dqlite_only("etcd treats cleartext HTTP/2 as gRPC")),
+]
 SECURE = {"http/1.1": "--http1.1", "h2": "--http2"}
 PROTOCOL = {"http/1.1": "1.1", "h2c": "2", "h2": "2"}
-
-
-@pytest.fixture(autouse=True)
-def _has_curl(built: Callable[..., str]) -> None:
-    built(lambda: debian_program("curl", "curl"))
 
 
 @pytest.fixture(scope="module")
@@ -50,11 +48,6 @@ def curl(*arguments: str) -> tuple[str, str, int]:
     body, _, last = done.stdout.rpartition("\n")
     version, status = last.split()
     return version, body, int(status)
-
-
-def _skip_clear_http2_of_etcd(protocol: str) -> None:
-    if protocol == "h2c" and under_test().name == "etcd":
-        pytest.skip("etcd takes clear HTTP/2 for gRPC")
 
 
 def encoded(text: str) -> str:
@@ -86,9 +79,8 @@ def check_json(base: str, protocol: str, *arguments: str) -> None:
     assert curl(*arguments, "-d", "{}", f"{base}/v3/nonsense")[2] == 404
 
 
-@pytest.mark.parametrize("protocol", CLEAR)
+@pytest.mark.parametrize("protocol", CLEAR_CASES)
 def test_json_in_the_clear(protocol: str, server: ServerProcess) -> None:
-    _skip_clear_http2_of_etcd(protocol)
     check_json(f"http://{server.address.client}", protocol, CLEAR[protocol])
 
 
@@ -123,9 +115,8 @@ def test_a_grpc_call_by_hand(server: ServerProcess, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["/health", "/version", "/metrics"])
-@pytest.mark.parametrize("protocol", CLEAR)
+@pytest.mark.parametrize("protocol", CLEAR_CASES)
 def test_pages_on_the_client_port(path: str, protocol: str, server: ServerProcess) -> None:
-    _skip_clear_http2_of_etcd(protocol)
     version, body, status = curl(CLEAR[protocol], f"http://{server.address.client}{path}")
     assert (version, status) == (PROTOCOL[protocol], 200)
     assert body

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.processes import ServerProcess, run
-from tests.kit.toolchains import debian_program
+from tests.kit.requirements import require_program
 
 pytestmark = pytest.mark.process
 
@@ -28,10 +27,8 @@ def put(tmp_path: Path) -> Path:
     return path
 
 
-def test_nghttp_sees_headers_data_and_trailers(
-    put: Path, server: ServerProcess, built: Callable[..., str]
-) -> None:
-    program = built(lambda: debian_program("nghttp", PACKAGE))
+def test_nghttp_sees_headers_data_and_trailers(put: Path, server: ServerProcess) -> None:
+    program = require_program("nghttp", PACKAGE)
     url = f"http://{server.address.client}/etcdserverpb.KV/Put"
     done = run([program, "--verbose", "--null-out", *HEADERS, f"--data={put}", url])
     assert done.returncode == 0, done.stderr
@@ -51,9 +48,8 @@ def test_h2load_is_answered_every_time(
     streams: int,
     put: Path,
     server: ServerProcess,
-    built: Callable[..., str],
 ) -> None:
-    program = built(lambda: debian_program("h2load", PACKAGE))
+    program = require_program("h2load", PACKAGE)
     before = version_of(server)
     done = run(
         [

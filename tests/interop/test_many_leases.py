@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -64,10 +63,9 @@ def test_no_lease_ends_while_it_is_renewed(
     keep_s: int,
     end: str,
     tmp_path: Path,
-    built: Callable[[Callable[[], Path]], Path],
     may_build: bool,
 ) -> None:
-    program = built(lambda: go_program("goleases", ".", build=may_build))
+    program = go_program("goleases", ".", build=may_build)
     with Cluster(under_test(), directory=tmp_path) as cluster:
         phases = run(program, cluster.start(), leases, keep_s, end)
     assert (phases["grant"]["refused"], phases["grant"]["leases"]) == (0, leases)

@@ -13,7 +13,7 @@ from typing import IO
 import pytest
 
 from jepsen.nodes.clock import SOURCE, WallClock
-from jepsen.nodes.library import NoCompiler, build
+from jepsen.nodes.library import build
 
 READER = """
 import sys, time, datetime, threading
@@ -69,10 +69,7 @@ class Server:
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
-    try:
-        build(SOURCE)
-    except NoCompiler as reason:
-        pytest.skip(str(reason))
+    build(SOURCE)
     server = Server(WallClock(tmp_path))
     yield server
     server.close()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from jepsen.nodes.library import NoCompiler, build
+from jepsen.nodes.library import build
 from jepsen.nodes.lossy_disk import SOURCE, LossyDisk
 
 WRITER = """
@@ -25,10 +25,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 @pytest.fixture
 def disk(tmp_path: Path) -> LossyDisk:
-    try:
-        build(SOURCE)
-    except NoCompiler as reason:
-        pytest.skip(str(reason))
+    build(SOURCE)
     (tmp_path / "data").mkdir()
     lossy = LossyDisk(tmp_path / "data")
     lossy.lossy = True

@@ -14,6 +14,7 @@ from jepsen.nodes import released
 from jepsen.noisy import sandbox
 from jepsen.noisy.phases import PHASES, QUIET
 from jepsen.run import OUTCOME_FILE, REPOSITORY
+from tests.kit.requirements import Requirement, requires
 
 pytestmark = pytest.mark.process
 
@@ -22,8 +23,7 @@ SHORT = ("--seconds=1", "--rate=30", "--disk-mb=300")
 
 
 def run_suite(directory: Path, *flags: str) -> tuple[int, dict[str, Any]]:
-    if reason := sandbox.unavailable():
-        pytest.skip(reason)
+    requires(Requirement("network-namespaces", sandbox.unavailable))
     command = [sys.executable, "-m", "jepsen", "noisy", f"--seed={SEED}", f"--out={directory}"]
     with subprocess.Popen([*command, *flags], cwd=REPOSITORY) as suite:
         try:
@@ -59,10 +59,7 @@ def test_etcd_requests_succeed_beside_each_attack(tmp_path: Path) -> None:
     ("phase", "violation"), [("huge-rows", "out of memory"), ("fill-by-inserts", "server exited")]
 )
 def test_the_second_release_fails(phase: str, violation: str, tmp_path: Path) -> None:
-    try:
-        released.source(released.SECOND)
-    except released.NotInClone as reason:
-        pytest.skip(str(reason))
+    released.source(released.SECOND)
     code, outcome = run_suite(tmp_path, *SHORT, f"--phase={phase}", "--product=dqlite-released")
     assert (code, outcome["verdict"]) == (1, "violation")
     (servers,) = (result for result in outcome["results"] if result["checker"] == "servers")

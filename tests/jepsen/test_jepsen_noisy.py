@@ -17,6 +17,7 @@ from jepsen.noisy import memory, phases
 from jepsen.noisy.checks import NOSPACE, check_pressure, check_requests, check_servers
 from jepsen.noisy.pressure import missing_pressure
 from jepsen.noisy.report import OVERALL, latencies
+from tests.kit.requirements import requires, unavailable
 
 MB = 10**6
 REFUSAL = f"RESOURCE_EXHAUSTED: {NOSPACE}"
@@ -153,7 +154,7 @@ def test_a_cgroup_kills_a_process_above_the_cap_and_is_removed() -> None:
         try:
             cgroup = memory.MemoryCgroup("test", 40 * MB, ledger)
         except memory.NoCgroup as reason:
-            pytest.skip(str(reason))
+            requires(unavailable("cgroups", reason))
         allocate = [sys.executable, "-c", f"b'x' * {80 * MB}"]
         assert subprocess.run([*cgroup.launcher, *allocate], check=False).returncode == -9
         assert cgroup.oom_kills() == 1

@@ -14,6 +14,7 @@ from jepsen.report import page, plots
 from jepsen.report.figures import fault_windows, latencies_ms, quantile_of
 from jepsen.report.page import write_report
 from tests.kit.jepsen_world import Weather, registers, renumber, simulate
+from tests.kit.requirements import require_module
 
 SECOND_NS = 1_000_000_000
 
@@ -72,7 +73,7 @@ def test_the_page_draws_the_operations_around_a_violation(
 
 
 def test_plots_are_png_files(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib")
+    require_module("matplotlib")
     events = run_with_a_violation()
     plots.write_plots(tmp_path, events, pair(events))
     for name in (plots.LATENCY_FILE, plots.AVAILABILITY_FILE):

@@ -8,11 +8,10 @@ import sys
 from collections.abc import Sequence
 from functools import cache
 
-import pytest
-
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from tests.kit.products import Address, Dqlite, Options
-from tests.kit.toolchains import NotBuilt, python_packages
+from tests.kit.requirements import requires, unavailable
+from tests.kit.toolchains import python_packages
 
 
 @cache
@@ -23,11 +22,8 @@ def _folder() -> str:
 def require_older_sqlite() -> None:
     """Skip the test, saying why, unless both versions can be had here."""
     if SQLITE_VERSION.startswith("3.50."):
-        pytest.skip("this environment has the older SQLite itself")
-    try:
-        _folder()
-    except NotBuilt as reason:
-        pytest.skip(str(reason))
+        requires(unavailable("newer-sqlite", "install a current version of apsw"))
+    _folder()
 
 
 def run_on_older(code: str, *arguments: str) -> str:

@@ -5,26 +5,14 @@ The released server's source comes from its commit, see ``jepsen.nodes.released`
 
 from __future__ import annotations
 
-from pathlib import Path
-
-import pytest
-
 from jepsen.nodes import released
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import TOKEN, Dqlite, EarlierDqlite, Product
 
 
-def released_source(commit: str) -> Path:
-    """Return the folder with a release's package; skip the test if the clone lacks the commit."""
-    try:
-        return released.source(commit)
-    except released.NotInClone as reason:
-        pytest.skip(str(reason))
-
-
 def released_server(commit: str = released.FIRST) -> Product:
     """Return the server of a release, one of ``released.COMMITS``."""
-    return EarlierDqlite(released_source(commit))
+    return EarlierDqlite(released.source(commit))
 
 
 def runs_as(cluster: Cluster, member: ServerProcess, product: Product) -> None:

@@ -21,7 +21,14 @@ INTEROP = Path(__file__).resolve().parents[1] / "interop"
 
 
 class NotBuilt(Exception):
-    """The program is not to be had: its toolchain is missing, or it may not be built now."""
+    """A program is unavailable: its toolchain or registry is missing, or it may not be built now.
+
+    ``requirement`` is the name under which a test that needs the program is reported as skipped.
+    """
+
+    def __init__(self, requirement: str, reason: str) -> None:
+        super().__init__(reason)
+        self.requirement = requirement
 
 
 def cache() -> Path:
@@ -86,21 +93,13 @@ def conda_programs(package: str, version: str, *, build: bool) -> Path:
     if not folder.exists():
         micromamba = shutil.which("micromamba")
         if not build or micromamba is None:
-            raise NotBuilt(f"{package} is not installed; with --long, micromamba installs it")
+            raise NotBuilt(f"conda:{package}", f"with --long, micromamba installs {package}")
         what = ["-c", "conda-forge", f"{package}={version}"]
         command = [micromamba, "create", "--yes", "--quiet", "--prefix", str(folder), *what]
         if subprocess.run(command, timeout=BUILD_TIMEOUT_S, check=False).returncode:
             shutil.rmtree(folder, ignore_errors=True)
-            raise NotBuilt(f"micromamba could not install {package}")
+            raise NotBuilt(f"conda:{package}", f"micromamba could not install {package}")
     return folder / "bin"
-
-
-def debian_program(name: str, package: str) -> str:
-    """Return the path of a program of a Debian package; raise NotBuilt when it is missing."""
-    found = shutil.which(name)
-    if found is None:
-        raise NotBuilt(f"{name} of the Debian package {package} is not installed")
-    return found
 
 
 def built(
@@ -116,15 +115,17 @@ def built(
 
     Raises NotBuilt when ``tool`` is missing, or it is not in the cache and ``build`` is false.
     """
+    requirement = _requirement_name(tool, sources)
     if shutil.which(tool) is None:
-        raise NotBuilt(f"{tool} is not installed")
+        raise NotBuilt(requirement, f"{tool} is not installed")
     origin = beside / sources
     place = cache() / f"{sources.replace('/', '-')}-{_digest(origin, package)}"
     if place.exists():
         return place
     if not build:
         raise NotBuilt(
-            f"{sources} {package} is not in {cache()} yet: --long or make diff builds it"
+            requirement,
+            f"{sources} {package} is not in {cache()}: --long or make diff builds it",
         )
     cache().mkdir(parents=True, exist_ok=True)
     scratch = Path(tempfile.mkdtemp(prefix="building-", dir=cache()))
@@ -141,6 +142,10 @@ def built(
     return place
 
 
+def _requirement_name(tool: str, sources: str) -> str:
+    return f"{'pip' if tool == sys.executable else tool}:{sources.rpartition('/')[2]}"
+
+
 def _digest(origin: Path, package: str) -> str:
     found = hashlib.sha256(package.encode())
     for path in sorted(origin.rglob("*")):
@@ -155,7 +160,7 @@ _not_to_be_had: dict[str, str] = {}  # what could not be installed is not asked 
 def _installed(sources: str, tool: str, version: str, command: list[str]) -> Path:
     """Install from a registry; what keeps it from that keeps tests from running, no more."""
     if sources in _not_to_be_had:
-        raise NotBuilt(_not_to_be_had[sources])
+        raise NotBuilt(_requirement_name(tool, sources), _not_to_be_had[sources])
 
     def make(folder: Path) -> None:
         try:
@@ -165,7 +170,7 @@ def _installed(sources: str, tool: str, version: str, command: list[str]) -> Pat
             told = [line for line in lines if line.lower().startswith(("error", "npm error"))]
             why = f"{sources} is not to be had from its registry: {' '.join(told[:1])}"
             _not_to_be_had[sources] = why
-            raise NotBuilt(why) from None
+            raise NotBuilt(_requirement_name(tool, sources), why) from None
 
     return built(tool, sources, version, make, build=True)
 

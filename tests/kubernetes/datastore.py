@@ -129,7 +129,7 @@ def newest_etcd(*, build: bool) -> Etcd:
         etcd_binary("etcd", NEWER, build=build)
     except NotBuilt:
         if why := why_not(OLDER):
-            raise NotBuilt(why) from None
+            raise NotBuilt(f"etcd-{OLDER}", why) from None
         return Etcd(OLDER)
     return Etcd(NEWER)
 

@@ -17,6 +17,7 @@ from tests.docs import control_plane
 from tests.kit.toolchains import NotBuilt, built
 
 VERSION = "1.37.3"
+REQUIREMENT = "go:control_plane"
 NAMES = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 JOBS = 2
 PROGRESS_S = 60.0
@@ -70,7 +71,7 @@ def _compile(name: str, folder: Path, deadline_s: float, say: Say) -> None:
         try:
             while process.poll() is None:
                 if time.monotonic() > deadline_s:
-                    raise NotBuilt(f"{name} was not ready in time; the next build goes on there")
+                    raise NotBuilt(REQUIREMENT, f"{name} timed out; the next build resumes it")
                 say(f"building {name} for {(time.monotonic() - began_s) / 60:.0f} minutes")
                 try:
                     process.wait(PROGRESS_S)
@@ -81,4 +82,4 @@ def _compile(name: str, folder: Path, deadline_s: float, say: Say) -> None:
             process.wait()
     if process.returncode:
         last = log.read_text(errors="replace").strip().rpartition("\n")[2]
-        raise NotBuilt(f"go build {name}: {last}")
+        raise NotBuilt(REQUIREMENT, f"go build {name}: {last}")

@@ -7,7 +7,10 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("alembic")
+from tests.kit.requirements import require_module
+
+# ruff: noqa: E402
+require_module("alembic")
 
 from alembic import command
 from alembic.config import Config

@@ -7,7 +7,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-pytest.importorskip("apscheduler")
+from tests.kit.requirements import require_module
+
+# ruff: noqa: E402
+require_module("apscheduler")
 
 from apscheduler.events import EVENT_JOB_ERROR, EVENT_JOB_MISSED
 from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore

@@ -9,7 +9,10 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("celery")
+from tests.kit.requirements import require_module
+
+# ruff: noqa: E402
+require_module("celery")
 
 from kombu.transport.sqlalchemy import Channel
 

@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-dataset = pytest.importorskip("dataset")
+from tests.kit.requirements import require_module
+
+dataset = require_module("dataset")
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -7,8 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-flask = pytest.importorskip("flask")
-flask_sqlalchemy = pytest.importorskip("flask_sqlalchemy")
+from tests.kit.requirements import require_module
+
+flask = require_module("flask")
+flask_sqlalchemy = require_module("flask_sqlalchemy")
 
 from sqlalchemy import ForeignKey  # noqa: E402
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship  # noqa: E402

@@ -9,8 +9,11 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("huey")
-pytest.importorskip("peewee")
+from tests.kit.requirements import require_module
+
+# ruff: noqa: E402
+require_module("huey")
+require_module("peewee")
 
 from tests.kit.processes import spawn
 

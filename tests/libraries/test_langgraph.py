@@ -8,7 +8,10 @@ from typing import Any, TypedDict
 
 import pytest
 
-pytest.importorskip("langgraph.checkpoint.sqlite")
+from tests.kit.requirements import require_module
+
+# ruff: noqa: E402
+require_module("langgraph.checkpoint.sqlite")
 
 import aiosqlite
 from langgraph.checkpoint.sqlite import SqliteSaver

@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import DOCS, Typist, why_nobody_can_type
+from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, Typist
 from tests.kit.machines import Machines
+from tests.kit.requirements import require_module, requires
 
 pytestmark = pytest.mark.process
 
 
 def test_the_page_of_libraries_does_what_it_says(tmp_path: Path) -> None:
     for library in ("peewee", "huey", "tortoise"):
-        pytest.importorskip(library)
-    if reason := why_nobody_can_type():
-        pytest.skip(reason)
+        require_module(library)
+    requires(*PAGE_REQUIREMENTS)
     with Machines(3, tmp_path) as machines:
         typist = Typist(machines)
         typist.found()

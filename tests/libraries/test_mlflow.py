@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.kit.processes import REPOSITORY
+from tests.kit.requirements import require_module
 
-pytest.importorskip("mlflow")
+require_module("mlflow")
 pytestmark = [pytest.mark.process, pytest.mark.long]  # it migrates through all its versions
 STEPS = 30
 PROGRAM = f"""

@@ -9,7 +9,9 @@ from contextlib import ExitStack
 
 import pytest
 
-optuna = pytest.importorskip("optuna")
+from tests.kit.requirements import require_module
+
+optuna = require_module("optuna")
 
 from tests.kit.processes import REPOSITORY, eventually  # noqa: E402
 

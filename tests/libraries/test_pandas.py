@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-pandas = pytest.importorskip("pandas")
+from tests.kit.requirements import require_module
+
+pandas = require_module("pandas")
 
 from sqlalchemy import create_engine  # noqa: E402
 

@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-peewee = pytest.importorskip("peewee")
+from tests.kit.requirements import require_module
+
+peewee = require_module("peewee")
 
 from playhouse.migrate import SqliteMigrator, migrate  # noqa: E402
 

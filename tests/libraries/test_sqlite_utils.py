@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-sqlite_utils = pytest.importorskip("sqlite_utils")
+from tests.kit.requirements import require_module
+
+sqlite_utils = require_module("sqlite_utils")
 
 import dqlite_py  # noqa: E402
 

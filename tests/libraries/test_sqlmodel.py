@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-sqlmodel = pytest.importorskip("sqlmodel")
+from tests.kit.requirements import require_module
+
+sqlmodel = require_module("sqlmodel")
 
 from sqlmodel import Field, Session, SQLModel, create_engine, select  # noqa: E402
 

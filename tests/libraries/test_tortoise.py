@@ -7,7 +7,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-pytest.importorskip("tortoise")
+from tests.kit.requirements import require_module
+
+# ruff: noqa: E402
+require_module("tortoise")
 
 from tortoise import Tortoise, fields
 from tortoise.exceptions import IntegrityError

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.kit.processes import Cluster, eventually, spawn
+from tests.kit.requirements import require_module
 
-pytest.importorskip("wagtail")
+require_module("wagtail")
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(600)]
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any, Final
@@ -17,6 +16,7 @@ import yaml
 
 from dqlite_py.metrics.catalogue import SERIES
 from tests.kit.processes import REPOSITORY, Cluster
+from tests.kit.requirements import program, requires
 from tests.kit.scraping import Scrape, scrape
 from tests.metrics.metrics_page import CALLS, PROCESS
 
@@ -91,8 +91,7 @@ def test_the_manual_says_of_each_alert_what_to_do() -> None:
 
 
 def promtool(*arguments: str | Path) -> None:
-    if shutil.which("promtool") is None:
-        pytest.skip("there is no promtool on the path: it comes with Debian's package prometheus")
+    requires(program("promtool", "prometheus"))
     done = subprocess.run(
         ["promtool", *arguments], capture_output=True, text=True, timeout=120, check=False
     )

@@ -6,7 +6,8 @@ import pytest
 
 from dqlite_py.metrics.catalogue import SERIES
 from tests.kit.processes import Cluster
-from tests.kit.products import VERSIONS, Etcd, EtcdVersion, Options, why_not
+from tests.kit.products import VERSIONS, Etcd, EtcdVersion, Options
+from tests.kit.requirements import real_etcd, requires
 from tests.kit.scraping import scrape
 from tests.metrics.metrics_page import ABSENT, CALLS, PAGE, PROCESS, is_absent, page
 
@@ -62,8 +63,7 @@ def test_series_of_later_versions_are_shown_or_listed() -> None:
 @pytest.mark.process
 @pytest.mark.parametrize("version", VERSIONS)
 def test_series_of_the_real_etcd_are_shown_alike_or_listed(version: EtcdVersion) -> None:
-    if missing := why_not(version):
-        pytest.skip(missing)
+    requires(real_etcd(version))
     options = Options(extra=("--metrics=extensive",))
     with Cluster(Etcd(version), size=1, options=options) as cluster:
         (member,) = cluster.start().members

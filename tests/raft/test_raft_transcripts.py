@@ -24,9 +24,10 @@ from dqlite_py.raft.confchange import (
 )
 from tests.kit.datadriven import Directive, parse
 from tests.kit.raft_environment import Environment, parse_changes
+from tests.kit.requirements import unavailable
 
 _PROJECT = Path(__file__).resolve().parents[2]
-_HINT = "no transcripts: set RAFT_TESTDATA to a checkout of etcd-io/raft"
+_HINT = "clone https://github.com/etcd-io/raft and set RAFT_TESTDATA to its directory"
 
 
 def _folder(part: str) -> Path:
@@ -40,7 +41,8 @@ def _folder(part: str) -> Path:
 def _files(part: str) -> list[object]:
     found = sorted(_folder(part).glob("*.txt")) if _folder(part).is_dir() else []
     if not found:
-        return [pytest.param(None, marks=pytest.mark.skip(reason=_HINT), id="absent")]
+        missing = pytest.mark.requires(unavailable("raft-transcripts", _HINT))
+        return [pytest.param(None, marks=missing, id="absent")]
     return [pytest.param(path, id=path.stem) for path in found]
 
 

@@ -13,8 +13,8 @@ from dqlite_py.journal import manifest as manifests
 from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica.catalog import Catalog, StampState
 from dqlite_py.replica.contract import Member
+from jepsen.nodes import released
 from jepsen.nodes.released import FIRST, SECOND
-from tests.kit.released import released_source
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
 from tests.kit.sim_scenes import leader_of, play, put_many, settle_follower
@@ -40,7 +40,7 @@ def test_every_value_of_the_new_fields_is_stored(value: int) -> None:
     ("commit", "package"), [(FIRST, "dqlite_py.node"), (SECOND, "dqlite_py.replica")]
 )
 def test_a_release_reads_the_catalogue_and_preserves_the_lineage(commit: str, package: str) -> None:
-    source = released_source(commit)
+    source = released.source(commit)
     command = [sys.executable, "-c", REMOVE_MEMBER_2.format(package=package), str(source)]
     encoded = catalogs.encode(BRANCHED)
     done = subprocess.run(command, input=encoded, cwd=source, capture_output=True, check=True)

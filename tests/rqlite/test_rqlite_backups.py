@@ -18,6 +18,7 @@ import pytest
 
 from tests.kit.memory import forget_peak, peak_bytes
 from tests.kit.processes import Cluster, eventually, run
+from tests.kit.requirements import MOUNTS, requires
 from tests.programs.contents import assert_same, contents
 from tests.rqlite.asking import Answer, ask, download, rows
 from tests.rqlite.test_rqlite_model import changing_leaders
@@ -182,9 +183,8 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system with space for small writes, but not for a temporary file of 60 MiB."""
     path = tmp_path / "small"
     path.mkdir()
-    mounted = run(["mount", "-t", "tmpfs", "-o", "size=80m", "tmpfs", str(path)])
-    if mounted.returncode:
-        pytest.skip(f"a small file system cannot be mounted here: {mounted.stderr.strip()}")
+    requires(MOUNTS)
+    assert run(["mount", "-t", "tmpfs", "-o", "size=80m", "tmpfs", str(path)]).returncode == 0
     yield path
     assert run(["umount", "--lazy", str(path)]).returncode == 0
 

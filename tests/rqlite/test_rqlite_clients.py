@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Iterator
 from typing import Any, Final
 
 import pytest
 
 from tests.kit.processes import REPOSITORY, Cluster, run
-from tests.kit.toolchains import NotBuilt, go_program, npm_packages, python_packages
+from tests.kit.toolchains import go_program, npm_packages, python_packages
 
 pytestmark = pytest.mark.process
 
@@ -33,14 +32,6 @@ def endpoints(
         yield sorted(cluster.endpoints, key=lambda one: one == leader)
 
 
-def had(get: Callable[[], Path]) -> str:
-    """Return where a program is; skip the test if it is not to be had."""
-    try:
-        return str(get())
-    except NotBuilt as missing:
-        pytest.skip(str(missing))
-
-
 def outcome(*command: str, **env: str) -> Any:
     """Return what a program prints as its last line."""
     done = run(command, TIMEOUT_S, env={**os.environ, **env})
@@ -49,7 +40,7 @@ def outcome(*command: str, **env: str) -> Any:
 
 
 def test_pythons(endpoints: list[str]) -> None:
-    path = os.pathsep.join([had(lambda: python_packages("pip/rqlite")), str(REPOSITORY)])
+    path = os.pathsep.join([str(python_packages("pip/rqlite")), str(REPOSITORY)])
     program = sys.executable, "-m", "tests.rqlite.python_program", endpoints[0]
     seen = outcome(*program, PYTHONPATH=path)
     assert REFUSED in seen.pop("refused")
@@ -59,14 +50,14 @@ def test_pythons(endpoints: list[str]) -> None:
 
 @pytest.mark.long
 def test_gos(endpoints: list[str]) -> None:
-    seen = outcome(had(lambda: go_program("rqlite_go", ".", build=True)), endpoints[0])
+    seen = outcome(str(go_program("rqlite_go", ".", build=True)), endpoints[0])
     assert REFUSED in seen.pop("refused")
     assert seen == {"servers": 3, "ids": [1, 2], "rows": [[1, "lamp", 3], [2, "Stühle", 4]]}
 
 
 @pytest.mark.long
 def test_javascripts(endpoints: list[str]) -> None:
-    program = had(lambda: npm_packages("npm/rqlite-js") / "program.js")
+    program = str(npm_packages("npm/rqlite-js") / "program.js")
     seen = outcome("node", program, ",".join(endpoints))
     assert REFUSED in seen.pop("refused")
     assert seen == {"ids": [1, 2], "rows": [[1, "lamp", 3], [2, "Stühle", 4]]}

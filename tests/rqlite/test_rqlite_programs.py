@@ -16,7 +16,7 @@ import pytest
 
 from tests.kit.ports import free_ports
 from tests.kit.processes import eventually, run, spawn
-from tests.kit.toolchains import NotBuilt, conda_programs, go_program
+from tests.kit.toolchains import conda_programs, go_program
 from tests.rqlite.asking import OPENER, rows
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -46,10 +46,7 @@ MIGRATIONS: Final = {
 
 
 def test_golang_migrate_goes_up_and_down(follower: str, tmp_path: Path) -> None:
-    try:
-        program = go_program("migrate", MIGRATE, build=True, tags="rqlite")
-    except NotBuilt as missing:
-        pytest.skip(str(missing))
+    program = go_program("migrate", MIGRATE, build=True, tags="rqlite")
     for name, text in MIGRATIONS.items():
         (tmp_path / name).write_text(text)
     url = f"rqlite://{follower}?x-connect-insecure=true"
@@ -124,10 +121,7 @@ def mailpit(program: Path, endpoint: str, log: Path) -> Iterator[Mailpit]:
 
 
 def test_mailpit_stores_lists_searches_and_deletes_mail(follower: str, tmp_path: Path) -> None:
-    try:
-        program = conda_programs("mailpit", MAILPIT_VERSION, build=True) / "mailpit"
-    except NotBuilt as missing:
-        pytest.skip(str(missing))
+    program = conda_programs("mailpit", MAILPIT_VERSION, build=True) / "mailpit"
     attachment = bytes(range(256)) * 100
     with mailpit(program, follower, tmp_path / "first.log") as client:
         for subject in ("apples", "bananas", "cherries"):

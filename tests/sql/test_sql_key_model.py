@@ -19,8 +19,7 @@ import pytest
 from dqlite_py.errors import DqliteError, OutcomeUnknown
 from dqlite_py.sql import key_table, keys
 from dqlite_py.sql.key_table import KeyTable
-from jepsen.nodes.released import SECOND
-from tests.kit.released import released_source
+from jepsen.nodes.released import SECOND, source
 
 KEPT_ENTRIES, RECORD_BYTES, RESPONSE_BYTES = 150, 6_000, 100_000
 USERS = ("alice", "bob", "carol")
@@ -44,7 +43,7 @@ def released() -> Iterator[dict[str, Any]]:
     """The globals of the released module, whose errors must not replace today's on the wire."""
     registry = dict(DqliteError.registry)
     DqliteError.registry.clear()
-    module = runpy.run_path(str(released_source(SECOND) / "dqlite_py/sql/keys.py"))
+    module = runpy.run_path(str(source(SECOND) / "dqlite_py/sql/keys.py"))
     DqliteError.registry.update(registry)
     module["find"].__globals__["KEPT_ENTRIES"] = KEPT_ENTRIES
     yield module

@@ -14,6 +14,7 @@ from dqlite_py.sqlite import functions
 from dqlite_py.sqlite.guard import Guard
 from dqlite_py.sqlite.lending import Lending
 from dqlite_py.sqlite.statements import StatementError, Statements, look
+from tests.kit.requirements import require_module
 
 MOMENTS = ["2026-03-29 02:30:00", "2024-12-30 23:59:59.123456", "1999-01-03", "0999-05-06 07:08:09"]
 ZONES = [(None, None), ("UTC", "UTC"), ("Europe/Berlin", "UTC"), ("UTC+03:00", "UTC")]
@@ -24,7 +25,7 @@ TIMES = ["hour", "minute", "second"]
 
 @pytest.fixture(scope="module")
 def djangos() -> Iterator[sqlite3.Connection]:
-    made = pytest.importorskip("django.db.backends.sqlite3._functions")
+    made = require_module("django.db.backends.sqlite3._functions")
     connection = sqlite3.connect(":memory:")
     made.register(connection)
     yield connection
@@ -148,7 +149,7 @@ def test_aggregates(djangos: sqlite3.Connection, ours: Statements) -> None:
 def test_what_can_not_be_computed_is_the_statements_error(
     ours: Statements, sql: str, reason: str
 ) -> None:
-    pytest.importorskip("re2")
+    require_module("re2")
     with pytest.raises(StatementError) as caught:
         ours.run(sql)
     assert reason in caught.value.message
@@ -156,7 +157,7 @@ def test_what_can_not_be_computed_is_the_statements_error(
 
 
 def test_a_search_ends_with_its_statement() -> None:
-    pytest.importorskip("re2")
+    require_module("re2")
     connection, searched = apsw.Connection(":memory:"), []
     late = Statements(connection, is_late=lambda: len(searched) > 3, result_bytes_max=1 << 20)
     connection.create_scalar_function("seen", lambda text: searched.append(text) or text, 1)

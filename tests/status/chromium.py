@@ -10,7 +10,6 @@ import base64
 import json
 import os
 import select
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -19,6 +18,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from tests.kit.processes import NeverHappened
+from tests.kit.requirements import program
 
 TIMEOUT_S: Final = 30.0
 FLAGS: Final = (
@@ -34,9 +34,7 @@ os.dup2(ends[0], 3); os.dup2(ends[1], 4)
 os.execvp(sys.argv[3], sys.argv[3:])"""
 
 
-def why_not() -> str:
-    """Return what keeps a browser from being started here, or nothing."""
-    return "" if shutil.which("chromium") else "there is no chromium on the path"
+CHROMIUM: Final = program("chromium", "chromium")
 
 
 class Chromium:

@@ -18,12 +18,17 @@ import pytest
 import dqlite_py
 from tests.kit.processes import REPOSITORY, Cluster, ServerProcess
 from tests.kit.products import TOKEN, Options
+from tests.kit.requirements import Requirement
 from tests.kit.scraping import page
 from tests.kit.users import UserClient, found
-from tests.status.chromium import Chromium, why_not
+from tests.status.chromium import CHROMIUM, Chromium
 from tests.status.posed import site
 
 pytestmark = pytest.mark.process
+
+SCREENSHOTS = Requirement(
+    "screenshots", lambda: "" if "DOCS_PICTURES" in os.environ else "set DOCS_PICTURES=1"
+)
 
 PICTURES = REPOSITORY / "docs/pictures"
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -90,7 +95,7 @@ def test_the_page_leaves_the_others_of_the_port_as_they_are(server: ServerProces
         assert page(server, path)[0] == 404, path
 
 
-@pytest.mark.skipif(bool(why_not()), reason=why_not())
+@pytest.mark.requires(CHROMIUM)
 def test_what_users_have_written_is_text_in_a_browser(server: ServerProcess) -> None:
     url = f"http://127.0.0.1:{server.address.metrics_port}/"
     with dqlite_py.connect(f"dqlite://{server.address.client}/accounts?create=true") as connection:
@@ -131,7 +136,7 @@ def test_what_users_have_written_is_text_in_a_browser(server: ServerProcess) -> 
     assert [one for one in browser.requests if not one.startswith(url)] == []
 
 
-@pytest.mark.skipif("DOCS_PICTURES" not in os.environ, reason="DOCS_PICTURES=1 asks for them")
+@pytest.mark.requires(SCREENSHOTS, CHROMIUM)
 def test_pictures_of_the_manual_are_made_anew(server: ServerProcess) -> None:
     """Draws a posed site, so that each picture has an hour behind it and differs only by design."""
     url = f"http://127.0.0.1:{server.address.metrics_port}/"

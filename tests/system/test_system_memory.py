@@ -6,7 +6,7 @@ import platform
 import subprocess
 import sys
 
-import pytest
+from tests.kit.requirements import requires, unavailable
 
 BLOCKS = """
 from pathlib import Path
@@ -25,8 +25,9 @@ print(before - held, held - resident_mb())
 """
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="glibc keeps what others give back")
 def test_a_block_that_stays_does_not_keep_the_free_ones_below_it() -> None:
+    if platform.libc_ver()[0] != "glibc":
+        requires(unavailable("glibc", "other C libraries return freed memory by themselves"))
     command = [sys.executable, "-c", BLOCKS]
     told = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     by_itself, returned = map(float, told.split())

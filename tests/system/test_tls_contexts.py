@@ -24,6 +24,7 @@ from dqlite_py.system.tls.contexts import (
     server_context,
 )
 from tests.kit.pki import Authority, Pair, encrypt_key
+from tests.kit.requirements import require_module
 from tests.kit.tls_servers import ask, echoing, subject
 
 
@@ -32,7 +33,7 @@ def run(request: pytest.FixtureRequest) -> Callable[[Coroutine[Any, Any, None]],
     """Both event loops ask the context in their own way."""
     if request.param == "asyncio":
         return asyncio.run
-    return pytest.importorskip("uvloop").run
+    return require_module("uvloop").run
 
 
 @pytest.fixture

@@ -21,13 +21,14 @@ from dqlite_py.system.tls.contexts import Refusals, TlsFiles, client_context, se
 from tests.kit.members import RecordingHandler, heartbeat, until
 from tests.kit.pki import Authority, Pair
 from tests.kit.ports import free_ports
+from tests.kit.requirements import require_module
 
 SECRET = b"the secret of this cluster"
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])
 def run(request: pytest.FixtureRequest) -> Callable[[Coroutine[Any, Any, None]], None]:
-    runner = asyncio.run if request.param == "asyncio" else pytest.importorskip("uvloop").run
+    runner = asyncio.run if request.param == "asyncio" else require_module("uvloop").run
 
     def limited(main: Coroutine[Any, Any, None]) -> None:
         async def bounded() -> None:

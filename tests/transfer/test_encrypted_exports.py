@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cli.main import main
+from tests.kit.requirements import require_module
 from tests.transfer.kine_writer import KineWriter
 from tests.transfer.reading import refusal
 
-pyrage = pytest.importorskip("pyrage", reason="needs the extra `encryption`")
+pyrage = require_module("pyrage")
 
 
 @pytest.mark.parametrize("kind", ["etcd", "kine"])

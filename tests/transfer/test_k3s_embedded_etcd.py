@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.docs.pages import DOCS, blocks
-from tests.install.roots import INSTALL, Root, booted, why_no_roots
+from tests.install.roots import INSTALL, SYSTEMD_MACHINES, Root, booted
 from tests.install.test_k3s_page import K3S_DATA, SERVER_TAGS, UNIT
 from tests.kit.processes import eventually
-from tests.kit.toolchains import NotBuilt, go_program
+from tests.kit.requirements import requires
+from tests.kit.toolchains import go_program
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(5400)]  # k3s is built
 NODE = '{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "worker"}}'
@@ -42,12 +43,8 @@ def follow_the_page(machines: list[Root]) -> None:
 
 
 def test_k3s_moves_from_its_embedded_etcd(tmp_path: Path, may_build: bool) -> None:
-    if reason := why_no_roots():
-        pytest.skip(reason)
-    try:
-        program = go_program("k3s_start", "./server", build=may_build, tags=SERVER_TAGS)
-    except NotBuilt as missing:
-        pytest.skip(str(missing))
+    requires(*SYSTEMD_MACHINES)
+    program = go_program("k3s_start", "./server", build=may_build, tags=SERVER_TAGS)
     with booted(3, tmp_path) as machines:
         first, *others = machines
         start_k3s(first, program, "cluster-init: true")

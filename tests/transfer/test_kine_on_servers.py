@@ -20,6 +20,7 @@ from dqlite_py.cli.main import main
 from tests.kit.pki import Authority
 from tests.kit.ports import free_ports
 from tests.kit.processes import eventually, run, spawn
+from tests.kit.requirements import require_program
 from tests.transfer.kine_writer import KineWriter
 from tests.transfer.reading import keyspace, refusal
 
@@ -47,15 +48,7 @@ INSERT = "INSERT INTO kine VALUES(%s, %s, %s, %s, %s, %s, %s, %s, %s)"
 
 def program(name: str, package: str) -> str:
     """Return where a program of a Debian package is; skip the test if it is not there."""
-    folders = [
-        os.environ["PATH"],
-        "/usr/sbin",
-        *map(str, Path("/usr/lib/postgresql").glob("*/bin")),
-    ]
-    found = shutil.which(name, path=os.pathsep.join(folders))
-    if found is None:
-        pytest.skip(f"needs {name} of Debian's {package}")
-    return found
+    return require_program(name, package, ["/usr/sbin", *Path("/usr/lib/postgresql").glob("*/bin")])
 
 
 @contextmanager

@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.docs.control_plane import ControlPlane, programs
-from tests.docs.pages import why_nobody_can_type
+from tests.docs.pages import PAGE_REQUIREMENTS
 from tests.kit.machines import Machine, Machines
 from tests.kit.processes import eventually
-from tests.kit.toolchains import NotBuilt, go_program
+from tests.kit.requirements import requires
+from tests.kit.toolchains import go_program
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 APISERVER = (
@@ -45,14 +46,10 @@ def typed(machine: Machine, command: str) -> None:
 def test_a_control_plane_moves_and_moves_back(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
-    if reason := why_nobody_can_type():
-        pytest.skip(reason)
+    requires(*PAGE_REQUIREMENTS)
     may_build = request.config.getoption("--long")
-    try:
-        folder = programs(build=may_build)
-        kine = go_program("kine", "github.com/k3s-io/kine", build=may_build)
-    except NotBuilt as missing:
-        pytest.skip(str(missing))
+    folder = programs(build=may_build)
+    kine = go_program("kine", "github.com/k3s-io/kine", build=may_build)
     with Machines(4, tmp_path) as machines:
         first, *_, last = machines.all
         plane = ControlPlane(last, folder)

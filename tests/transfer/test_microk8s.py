@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import socket
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
@@ -19,15 +18,17 @@ import pytest
 
 from dqlite_py.cli.main import main
 from dqlite_py.transfer import microk8s
+from tests.kit import requirements
 from tests.kit.ports import free_ports
 from tests.kit.processes import eventually, run, spawn
-from tests.kit.toolchains import NotBuilt, built
+from tests.kit.requirements import requires, unavailable
+from tests.kit.toolchains import built
 from tests.transfer.kine_writer import KineWriter
 from tests.transfer.reading import keyspace, refusal
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not shutil.which("dqlite-demo"), reason="needs Debian's go-dqlite"),
+    pytest.mark.requires(requirements.program("dqlite-demo", "go-dqlite")),
 ]
 TABLE = """CREATE TABLE kine(id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT NOT NULL,
     created INTEGER, deleted INTEGER, create_revision INTEGER NOT NULL, prev_revision INTEGER,
@@ -249,7 +250,8 @@ def test_any_node_leads_to_the_data_across_a_leader_change(seed, tmp_path, capsy
 
 def tls_node_program() -> Path:
     if not (DEBIAN_GOPATH / "src/github.com/canonical/go-dqlite").exists():
-        raise NotBuilt("needs Debian's golang-github-canonical-go-dqlite-dev and libdqlite-dev")
+        packages = "golang-github-canonical-go-dqlite-dev and libdqlite-dev"
+        requires(unavailable("go:dqlite_node", f"install the Debian packages {packages}"))
 
     def make(directory: Path) -> None:
         env = {**os.environ, "GO111MODULE": "off", "GOPATH": str(DEBIAN_GOPATH), "GOFLAGS": ""}
@@ -278,10 +280,7 @@ def self_signed(directory: Path) -> tuple[str, str]:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_tls_uses_the_certificate_of_the_data_directory(tmp_path: Path, capsys) -> None:
-    try:
-        program = tls_node_program()
-    except NotBuilt as missing:
-        pytest.skip(str(missing))
+    program = tls_node_program()
     backend, address = tmp_path / "backend", new_address()
     cert, key = self_signed(backend)
     other_cert, other_key = self_signed(tmp_path / "other")

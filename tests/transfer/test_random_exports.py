@@ -18,8 +18,9 @@ from dqlite_py.kv import leases, store
 from dqlite_py.transfer.bolt import MAX_KEY_BYTES, PAGE_BYTES, Bolt, BoltWriter
 from dqlite_py.transfer.etcd_file import ETCD_3_5_LEASE_IDS
 from tests.kit.processes import Cluster, run
-from tests.kit.products import NEWER, OLDER, Etcd, etcd_binary, why_not
-from tests.kit.toolchains import NotBuilt, go_program
+from tests.kit.products import NEWER, OLDER, Etcd, etcd_binary
+from tests.kit.requirements import real_etcd, requires
+from tests.kit.toolchains import go_program
 from tests.transfer.random_keyspace import RandomKeyspace
 from tests.transfer.reading import keyspace, refusal
 
@@ -36,10 +37,7 @@ def seeds(quick: int) -> list[object]:
 
 @pytest.fixture(scope="module")
 def bbolt(may_build: bool) -> str:
-    try:
-        return str(go_program("bbolt", ".", build=may_build))
-    except NotBuilt as missing:
-        pytest.skip(str(missing))
+    return str(go_program("bbolt", ".", build=may_build))
 
 
 def exported(model: RandomKeyspace, directory: Path) -> Path:
@@ -104,8 +102,7 @@ def test_an_export_imports_as_it_was(seed: int, tmp_path: Path) -> None:
 @pytest.mark.parametrize("version", [OLDER, pytest.param(NEWER, marks=pytest.mark.long)])
 @pytest.mark.parametrize("seed", seeds(quick=1))
 def test_etcd_serves_and_compacts_an_export(seed, version, tmp_path, capsys) -> None:
-    if reason := why_not(version):
-        pytest.skip(reason)
+    requires(real_etcd(version))
     model = RandomKeyspace(seed)
     snapshot = str(exported(model, tmp_path))
     usual = {lease for lease in model.leases if lease in ETCD_3_5_LEASE_IDS}

@@ -15,7 +15,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.etcd_client import EtcdClient
 from tests.kit.ports import free_ports
 from tests.kit.processes import eventually, spawn
-from tests.kit.toolchains import NotBuilt, go_program
+from tests.kit.toolchains import go_program
 from tests.transfer.kine_writer import EVENT_TTL_S, KineWriter
 from tests.transfer.reading import keyspace
 
@@ -27,10 +27,7 @@ ALL = (b"/registry/", b"/registry0")
 
 @pytest.fixture(scope="module")
 def program(request: pytest.FixtureRequest) -> Path:
-    try:
-        return go_program("kine", PACKAGE, build=request.config.getoption("--long"))
-    except NotBuilt as reason:
-        pytest.skip(str(reason))
+    return go_program("kine", PACKAGE, build=request.config.getoption("--long"))
 
 
 @contextmanager

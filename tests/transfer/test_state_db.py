@@ -18,6 +18,7 @@ from dqlite_py.pb import rpc_pb2
 from dqlite_py.transfer import keyspace as made
 from dqlite_py.transfer import kine
 from dqlite_py.transfer.bolt import MAGIC
+from tests.kit.requirements import MOUNTS, requires
 from tests.transfer.kine_writer import EVENT_TTL_S, KineWriter, listed
 from tests.transfer.reading import keyspace, refusal
 
@@ -243,8 +244,8 @@ def test_a_full_disk_is_one_line_and_leaves_nothing(played, tmp_path, capsys) ->
     small = tmp_path / "small"
     small.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(small)]
-    if subprocess.run(mount, capture_output=True, check=False).returncode:
-        pytest.skip("a small file system can not be mounted here")
+    requires(MOUNTS)
+    subprocess.run(mount, check=True)
     try:
         for arguments in (
             ["import", "kine", str(state)],
