@@ -11,7 +11,7 @@ from typing import cast
 
 from dqlite_py.http.connections import Connections, Ending
 from dqlite_py.http.grpc import whole
-from dqlite_py.http.grpc.call import KINDS, BidiCall, CallHead, RefusedCall, is_grpc, read
+from dqlite_py.http.grpc.call import KINDS, BidiCall, CallHead, GrpcCall, RefusedCall, is_grpc, read
 from dqlite_py.http.grpc.service import GrpcService
 from dqlite_py.http.h2.connection import Connection
 from dqlite_py.http.h2.frames import ErrorCode
@@ -350,7 +350,8 @@ class H2Protocol(asyncio.Protocol):
 
     def reset(self, stream: Stream, code: int) -> None:
         """Tell the call."""
-        call, stream.call = stream.call, None
+        call: GrpcCall | H2WebCall | None = stream.call
+        stream.call = None
         if call is not None and self.connection.dead:  # there may be thousands
             self.owner.portions.do(self.asker, partial(call.reset, code))
         elif call is not None:

@@ -24,8 +24,14 @@ class Answer(Generic[T]):
     """
 
     __slots__ = (
-        *("_again", "_again_after", "_callback", "_done", "_steps", "_value"),
-        *("deliver", "error"),
+        "_again",
+        "_again_after",
+        "_callback",
+        "_done",
+        "_steps",
+        "_value",
+        "deliver",
+        "error",
     )
 
     def __init__(self) -> None:

@@ -33,7 +33,6 @@ from dqlite_py.seams import Stream
 HEADER_BYTES = 4
 """Big-endian unsigned length of the body that follows."""
 
-LONGEST_BODY_BYTES = (1 << 32) - 1
 
 _MESSAGE_FIELDS = 14
 _ENTRY_FIELDS = 4

@@ -233,9 +233,12 @@ def atomic_write(
         with suppress(OSError):  # the first error is the one to report
             os.unlink(temporary)
         raise
+    directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY)
     try:
-        OsDisk().sync_dir(os.path.dirname(path) or ".")
+        os.fsync(directory)  # not ``sync_dir``: a slow backup share is not a slow data disk
     except OSError as error:
         # Network file systems that cannot sync a directory commit a rename on their server.
         if error.errno not in UNSUPPORTED_ERRNOS:
             raise
+    finally:
+        os.close(directory)

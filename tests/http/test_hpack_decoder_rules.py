@@ -227,31 +227,6 @@ def test_6_3_a_size_above_the_limit_is_an_error() -> None:
     assert_refused(HeaderDecoder(300), resize(301))
 
 
-def test_9113_4_3_1_a_lowered_limit_must_be_taken_note_of_in_the_next_block() -> None:
-    decoder = HeaderDecoder()
-    decoder.decode(indexed(2))
-    decoder.limit_table(100)
-    assert_refused(decoder, indexed(2))
-
-
-def test_9113_4_3_1_a_size_update_within_the_lowered_limit_takes_note_of_it() -> None:
-    decoder = HeaderDecoder()
-    decoder.decode(A + B)
-    decoder.limit_table(ENTRY_BYTES)
-    assert decoder.decode(resize(ENTRY_BYTES) + indexed(FIRST_DYNAMIC)) == ((b"b", b"2"),)
-    assert decoder.decode(indexed(2)) == ((b":method", b"GET"),)
-    assert_refused(decoder, resize(ENTRY_BYTES + 1))
-
-
-@pytest.mark.parametrize("limit_bytes", [4096, 8192])
-def test_9113_4_3_1_a_limit_kept_or_raised_needs_no_size_update(limit_bytes: int) -> None:
-    decoder = HeaderDecoder()
-    decoder.decode(A)
-    decoder.limit_table(limit_bytes)
-    assert newest(decoder, 1) == [(b"a", b"1")]
-    assert decoder.decode(resize(limit_bytes)) == ()
-
-
 @pytest.mark.parametrize("form", ["indexed", "plain", "indexing"])
 def test_9113_6_5_2_a_list_is_counted_as_lengths_and_32_a_field(form: str) -> None:
     block = {"indexed": indexed(2), "plain": literal(2, b"PUT", PLAIN), "indexing": A}[form]

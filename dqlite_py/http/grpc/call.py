@@ -614,7 +614,11 @@ class BidiCall(GrpcCall):
     """
 
     __slots__ = (
-        *("_arrived", "_client_done", "_held_back_bytes", "_queue", "_queued_bytes"),
+        "_arrived",
+        "_client_done",
+        "_held_back_bytes",
+        "_queue",
+        "_queued_bytes",
         "started",
     )
 

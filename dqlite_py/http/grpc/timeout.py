@@ -16,15 +16,6 @@ _UNIT_S = {
 }
 
 
-def encoded(timeout_s: float) -> bytes:
-    """Return the ``grpc-timeout`` nearest below ``timeout_s``, which is positive or infinite."""
-    for unit in b"mSMH":
-        units = timeout_s / _UNIT_S[unit]
-        if units < 10**MAX_DIGITS:
-            return b"%d%c" % (max(units, 1), unit)
-    return b"9" * MAX_DIGITS + b"H"
-
-
 def seconds(value: bytes) -> float:
     """Return the seconds of a ``grpc-timeout``; raise Refused if it is not one."""
     unit_s = _UNIT_S.get(value[-1]) if value else None

@@ -57,10 +57,10 @@ def answer(
     if not connection.answers_whole(stream_id, len(data) - body_at, size + PREFIX.size, now_s):
         return False  # it has no effect, and is asked again
     before = _BEFORE.pack(
-        *(0, len(RESPONSE_BLOCK), frames.HEADERS, frames.END_HEADERS, stream_id, RESPONSE_BLOCK),
-        *(0, size + PREFIX.size, frames.DATA, 0, stream_id),
-        *(0, size),
-    )
+        0, len(RESPONSE_BLOCK), frames.HEADERS, frames.END_HEADERS, stream_id, RESPONSE_BLOCK,
+        0, size + PREFIX.size, frames.DATA, 0, stream_id,
+        0, size,
+    )  # fmt: skip
     behind = _BEHIND.pack(0, len(OK_BLOCK), frames.HEADERS, _LAST, stream_id, OK_BLOCK)
     write(b"".join((before, found, behind)))
     calls = service.calls

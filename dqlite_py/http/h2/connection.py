@@ -198,7 +198,8 @@ class Connection:
     def pump(self) -> None:
         """Send queued data that windows and room admit now."""
         for stream in self.sender.pump().values():
-            call = stream.call  # who waits for room may have sent the end: then the stream leaves
+            # Read it first: closing the stream clears it, and the handler may be waiting.
+            call: StreamCall | None = stream.call
             if not stream.queue:
                 self._leave(stream)
             if call is not None:
@@ -321,7 +322,8 @@ class Connection:
         if stream.head.content_length is not None:
             stream.check_length(ended=ended)
         stream.ended_there = ended
-        stream.call.body(data, ended=ended)
+        call: StreamCall = stream.call
+        call.body(data, ended=ended)
 
     def on_fields(
         self, stream_id: int, block: bytes, *, depends_on: int | None, ended: bool
@@ -466,11 +468,8 @@ class Connection:
             raise StreamBroken(stream_id, ErrorCode.PROTOCOL_ERROR, str(error)) from None
         if head.size_bytes > SMALL_HEAD_BYTES:
             self._large_heads.admit(stream_id, head.size_bytes, self.streams)
-        stream = Stream(
-            *(stream_id, head, self.now_s),
-            self._limits.stream_window_bytes,
-            self.sender.initial_window,
-        )
+        window_bytes = self._limits.stream_window_bytes
+        stream = Stream(stream_id, head, self.now_s, window_bytes, self.sender.initial_window)
         if ended:
             stream.check_length(ended=True)
             stream.ended_there = True
@@ -488,7 +487,8 @@ class Connection:
             raise StreamBroken(stream.id, ErrorCode.PROTOCOL_ERROR, str(error)) from None
         stream.check_length(ended=True)
         stream.ended_there = True
-        stream.call.body(b"", ended=True)
+        call: StreamCall = stream.call
+        call.body(b"", ended=True)
 
     def _absent(self, stream_id: int, what: str) -> None:
         """Judge a frame on a stream that is not open: idle, ended, or reset by us."""

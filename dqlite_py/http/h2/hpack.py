@@ -137,7 +137,6 @@ class HeaderDecoder:
         "_sizes",
         "_strings",
         "_table_bytes",
-        "_update_due",
         "known",
     )
 
@@ -159,19 +158,8 @@ class HeaderDecoder:
         self._entries: list[Field] = list(_STATIC_ENTRIES)
         self._sizes: list[int] = list(_STATIC_SIZES)
         self._table_bytes = 0
-        self._update_due = False
         self.known: dict[bytes, tuple[Field, ...]] = {}
         self._strings: dict[bytes, bytes] = {}
-
-    def limit_table(self, max_table_bytes: int) -> None:
-        """Set the dynamic table's limit: call it when the peer acknowledges the setting.
-
-        If the table is larger now, the next block must begin with a size update (RFC 9113 section
-        4.3.1), otherwise ``decode`` raises HeaderBlockError.
-        """
-        self._limit_bytes = max_table_bytes
-        self._update_due = self._capacity_bytes > max_table_bytes
-        self.known.clear()
 
     def decode(self, block: bytes) -> tuple[Field, ...]:
         """Return the fields of a whole header block, names and values in the order sent.
@@ -236,11 +224,8 @@ class HeaderDecoder:
                 size_bytes, position = _integer(block, position, 0x1F)
             if size_bytes > self._limit_bytes:
                 raise HeaderBlockError("the dynamic table is made larger than allowed")
-            self._update_due = False
             self._capacity_bytes = size_bytes
             self._evict(size_bytes)
-        if self._update_due:
-            raise HeaderBlockError("the dynamic table's smaller limit was not taken note of")
         return position
 
     def _literal(self, block: bytes, position: int, octet: int) -> tuple[Field, int]:
