@@ -63,7 +63,7 @@ def is_io_failure(error: SnapshotRefused) -> bool:
 
 # --- destinations ---------------------------------------------------------------------------------
 def require_supported(place: str) -> None:
-    """Refuse a location that is neither a path nor a well-formed s3:// URL. Performs no I/O."""
+    """Reject a location that is neither a path nor a well-formed s3:// URL. Performs no I/O."""
     if s3.is_in_bucket(place):
         if not _BUCKET.fullmatch(s3.split(place)[0]) or "?" in place:
             raise SnapshotRefused(
@@ -80,7 +80,7 @@ def require_supported(place: str) -> None:
 
 
 def require_usable(place: str) -> None:
-    """Refuse what ``require_supported`` refuses, and a bucket if boto3 is not installed."""
+    """Check ``require_supported``, and also reject a bucket if boto3 is not installed."""
     require_supported(place)
     if s3.is_in_bucket(place) and find_spec("boto3") is None:
         raise SnapshotRefused(reason=f"cannot use {place}: {s3.MISSING_LIBRARY}")
@@ -99,7 +99,7 @@ def _without_secrets(url: str) -> str:
 
 
 def make(place: str) -> None:
-    """Create the directory ``place`` for its owner alone, unless it exists or is a bucket."""
+    """Create a destination directory, private to its owner, unless it exists or is a bucket."""
     require_supported(place)
     if not s3.is_in_bucket(place):
         with _using_directory(place, "created"):
@@ -107,7 +107,7 @@ def make(place: str) -> None:
 
 
 def files_in(place: str) -> list[tuple[str, int]]:
-    """Return the name and size of each file in ``place``. A missing directory has no files."""
+    """Return the name and size of each file in a destination. A missing directory is empty."""
     require_supported(place)
     with _using_directory(place, "read"):
         if s3.is_in_bucket(place):
@@ -123,12 +123,12 @@ def files_in(place: str) -> list[tuple[str, int]]:
 
 
 def remove_unfinished(place: str, is_own: Callable[[str], bool]) -> list[str]:
-    """Remove what interrupted writers left in ``place``, and return the affected final names.
+    """Remove what interrupted writers left in a destination; return the affected final names.
 
-    Leftovers are temporary files, multipart uploads, and sidecars without a snapshot.
-    ``is_own`` receives the name that a file would have had; a sidecar counts as its snapshot.
-    In a directory, files whose writer is still running are skipped. A bucket has no locks, so
-    ``is_own`` must not accept a name that is being uploaded.
+    Leftovers are temporary files, multipart uploads, and sidecars without a snapshot. ``is_own``
+    receives the name that a file would have had; a sidecar counts as its snapshot. In a directory,
+    files whose writer is still running are skipped. A bucket has no locks, so ``is_own`` must not
+    accept a name that is being uploaded.
     """
     names = {name for name, _ in files_in(place)}
     leftovers = [
@@ -229,7 +229,7 @@ def _using_directory(place: str, action: str) -> Iterator[None]:
 
 # --- reading and deleting -------------------------------------------------------------------------
 def opened(path: str) -> IO[bytes]:
-    """Open a file for reading and seeking. Its methods raise OSError; see ``reading``."""
+    """Open a seekable file. Its methods raise OSError; see ``translate_read_errors``."""
     require_supported(path)
     with reading(path):
         return s3.opened(path) if s3.is_in_bucket(path) else open(path, "rb")
@@ -285,7 +285,7 @@ def unlink(path: str) -> None:
 def store_bytes(
     path: str, pieces: Iterable[bytes], verify: Callable[[str], None] = lambda _: None
 ) -> None:
-    """Write ``pieces`` to ``path`` atomically and durably; see ``writing``."""
+    """Write ``chunks`` to ``path`` atomically and durably; see ``open_atomic_writer``."""
     with writing(path, verify) as write:
         for piece in pieces:
             write(piece)
@@ -353,7 +353,7 @@ def _locked(path: str) -> Iterator[bool]:
 
 
 def write_paced(file: IO[bytes], pieces: Iterable[bytes]) -> None:
-    """Write ``pieces`` durably, without delaying other writers of the disk. Raises OSError."""
+    """Write ``chunks`` durably, syncing often so as not to stall other writers. Raises OSError."""
     write = _paced(file)
     for piece in pieces:
         write(piece)

@@ -1,4 +1,4 @@
-"""Runs blocking work on a destination that may never respond."""
+"""Daemon threads for blocking I/O on a backup destination, which may hang."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dqlite_py.errors import DqliteError
 from dqlite_py.loop.aside import run_in_daemon_thread
 
 T = TypeVar("T")
-_CLEANUP_S: Final = 0.3  # that cancelled work gets to remove its temporary files
+_CLEANUP_S: Final = 0.3  # for cancelled work to remove its temporary files
 
 log = logging.getLogger(__name__)
 

@@ -1,8 +1,4 @@
-"""Talking to servers from the command line: one unary gRPC call at a time, errors as one line.
-
-Where gRPC reaches no server, whatever lies at the address is looked at without it, so that the line
-says whose port it is, or what is wrong with a certificate.
-"""
+"""Server addresses for the command line: the connection options, TLS, and gRPC channels."""
 
 from __future__ import annotations
 
@@ -43,7 +39,7 @@ from dqlite_py.system.tls.der import Certificate, read_certificate
 if TYPE_CHECKING:
     from dqlite_py.client.wire import Wire
 
-# --- channels: in the clear, or under TLS as etcdctl's flags say ----------------------------------
+# --- targets: plaintext, or TLS as with etcdctl's flags -------------------------------------------
 DEFAULT_PORT: Final = 2379
 HOST_ALONE: Final = re.compile(r"https?://([^:/@\[\]]+|\[[^\]]+\])")
 UNIX_HOST = "localhost"
@@ -51,12 +47,12 @@ MAX_RESPONSE_BYTES = 2**31 - 1
 
 
 class CallRefused(click.ClickException):
-    """A server answered with an error or did not answer; exit code 1."""
+    """A server returned an error or did not respond. The command exits with code 1."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientTls:
-    """What the flags say of TLS; paths of PEM files, empty when not given."""
+    """The TLS options of a command. Files are paths of PEM files, empty if not given."""
 
     cacert: str = ""
     cert: str = ""
@@ -69,11 +65,11 @@ class ClientTls:
 
     @property
     def given(self) -> bool:
-        """Tell whether TLS is meant for endpoints that do not say (etcdctl's rule)."""
+        """Whether any TLS option is set, which makes TLS the default scheme (as in etcdctl)."""
         return bool(self.cacert or self.cert or self.insecure_skip_verify)
 
     def files(self) -> TlsFiles:
-        """Return the same as paths of one side."""
+        """Return the certificate, key and CA paths in the form that ``system.tls`` takes."""
         return TlsFiles(self.cert, self.key, self.cacert)
 
 
@@ -82,28 +78,28 @@ NO_TLS = ClientTls()
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One server to talk to. ``str()`` gives what is shown of it."""
+    """The address and TLS options of one server. ``str()`` returns the address."""
 
-    address: str  # host:port, or the path of a unix socket
-    tls: ClientTls | None = None  # None: in the clear
+    address: str  # host:port, or the path of a Unix socket
+    tls: ClientTls | None = None  # None: plaintext
     is_unix: bool = False
 
     def __str__(self) -> str:
         return self.address
 
     def channel(self) -> grpc.Channel:
-        """Return a new channel, which the caller closes.
+        """Return a new grpcio channel, which the caller must close.
 
-        Without verification the server's certificate is looked at first and then taken for its
-        own authority, because grpcio always verifies. Raises CallRefused naming a file that does
-        not do, or the server if it does not speak TLS.
+        grpcio always verifies the server. To skip verification, the server's certificate is fetched
+        first and trusted as its own CA. Raises CallRefused for an unusable file, or if the server
+        does not support TLS.
         """
         name = f"unix:{self.address}" if self.is_unix else self.address
         options: list[tuple[str, Any]] = [
             ("grpc.max_receive_message_length", MAX_RESPONSE_BYTES),
-            ("grpc.enable_http_proxy", 0),  # whatever the environment says, as etcdctl
-            ("grpc.keepalive_time_ms", 30_000),  # a stream has no time limit but this
-            ("grpc.min_reconnect_backoff_ms", int(1000 * PROBE_TIMEOUT_S)),  # for the first answer
+            ("grpc.enable_http_proxy", 0),  # ignore proxy variables, as etcdctl does
+            ("grpc.keepalive_time_ms", 30_000),  # the only timeout that a stream has
+            ("grpc.min_reconnect_backoff_ms", int(1000 * PROBE_TIMEOUT_S)),  # the connect timeout
         ]
         if self.tls is None:
             return grpc.insecure_channel(name, options=options)
@@ -120,7 +116,7 @@ class Target:
         except (NotTrusted, OSError) as error:
             raise CallRefused(f"{self}: {error}") from None
         if self.is_unix:
-            # A path is in no certificate; whoever may connect to the socket is on this machine.
+            # No certificate names a socket path, and the server is on this machine.
             options.append(("grpc.ssl_target_name_override", UNIX_HOST))
         credentials = grpc.ssl_channel_credentials(authorities, key, certificate)
         return grpc.secure_channel(name, credentials, options=options)
@@ -142,7 +138,7 @@ class Target:
         return CallWire(self.address, dial, secure=context is not None, diagnose=False)
 
     def _look(self, context: ssl.SSLContext, files: TlsFiles) -> tuple[bytes, str]:
-        """Return the certificate that the server shows and a name that is in it."""
+        """Return the server's certificate in PEM, and a host name for which it is valid."""
         if self.is_unix:
             raise NotTrusted("--insecure-skip-tls-verify does not work over a unix socket")
         host, _, port = self.address.rpartition(":")
@@ -151,7 +147,7 @@ class Target:
             der = shown.getpeercert(binary_form=True)
         assert der is not None, "a server without certificate does not speak TLS"
         pem = ssl.DER_cert_to_PEM_cert(der)
-        # Only a verified certificate is shown in parts.
+        # getpeercert() returns the parsed fields only for a verified certificate.
         trusting = context_trusting(pem, files)
         trusting.check_hostname = False
         trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -160,20 +156,20 @@ class Target:
 
 
 def _name_in(certificate: Any) -> str:
-    """Return a host that this certificate is good for."""
+    """Return a host name or address for which the certificate is valid."""
     for kind, name in (certificate or {}).get("subjectAltName", ()):
         if kind in {"DNS", "IP Address"}:
             return str(name).replace("*", "any", 1)
     raise NotTrusted("the server's certificate names no host")
 
 
-# --- flags and calls ------------------------------------------------------------------------------
+# --- options --------------------------------------------------------------------------------------
 Response = TypeVar("Response", bound=Message)
 F = TypeVar("F", bound=Callable[..., Any])
 
 DEFAULT_ENDPOINT = "http://127.0.0.1:2379"
 TIMEOUT_S = 5.0
-USER = "dqlite_py.cli.user"  # where a command keeps who calls: (name, password)
+USER = "dqlite_py.cli.user"  # key of (name, password) in click's context
 AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 # Errors of grpcio and of the driver when a server was not reached or hung up before responding.
 UNREACHED = (
@@ -186,9 +182,9 @@ UNREACHED = (
     "the server hung up",
     "the connection broke",
 )
-UNSURE: Final = "it is not known whether this took effect"  # as the driver says it
+UNSURE: Final = "it is not known whether this took effect"  # the driver's wording
 LOOK = "`dqlite-py status --cluster` says what is wrong"
-# What to do about what a server says.
+# Advice to append to a server's error, by a substring of that error.
 REMEDIES: Final = {
     "user name is empty": "say who asks with --user NAME:PASSWORD",
     "permission denied": "name a user who may with --user, as one with the role root",
@@ -221,7 +217,7 @@ _USER_OPTION = click.option(
 
 
 def endpoint_options(function: F) -> F:
-    """Add ``-o`` to a command, which gets it as ``output``, and all of ``connection_options``."""
+    """Decorate a command with ``connection_options`` and with ``-o``, passed as ``output``."""
     output: Any = click.option(
         "-o",
         "--output",
@@ -234,10 +230,10 @@ def endpoint_options(function: F) -> F:
 
 
 def connection_options(function: F) -> F:
-    """Add ``--endpoints``, the flags of TLS and ``--user`` to a command.
+    """Decorate a command with ``--endpoints``, the TLS options and ``--user``.
 
-    The command gets ``endpoints`` and ``tls`` (a ClientTls); who calls is kept for ``call`` and
-    ``caller``.
+    The command receives ``endpoints`` and ``tls`` (a ClientTls). The user is stored in click's
+    context, where ``current_credentials`` finds it.
     """
 
     @wraps(function)
@@ -298,22 +294,22 @@ def _asked_password() -> str:
 
 
 def _has_endpoints() -> bool:
-    """Tell whether the present command has that flag: another takes its server as an argument."""
+    """Return whether the running command has ``--endpoints``; some take a URL argument instead."""
     context = click.get_current_context(silent=True)
     return context is None or any(one.name == "endpoints" for one in context.command.params)
 
 
 def caller() -> tuple[str, str] | None:
-    """Return the name and password that ``--user`` gave the present command."""
+    """Return the user name and password from the running command's ``--user``, if given."""
     context = click.get_current_context(silent=True)
     return None if context is None else context.meta.get(USER)
 
 
 def parse_endpoints(text: str, tls: ClientTls = NO_TLS) -> list[Target]:
-    """Return the server of each endpoint; raise UsageError for anything else.
+    """Parse a comma-separated list of endpoints. Raises UsageError.
 
-    ``https`` and ``unixs`` are under TLS, ``http`` and ``unix`` are not; without a scheme it is
-    under TLS if any flag of it was given (etcdctl behaviour). A host alone means port 2379.
+    ``https`` and ``unixs`` use TLS, ``http`` and ``unix`` do not. An endpoint without a scheme uses
+    TLS if any TLS option was given (etcdctl behaviour). The default port is 2379.
     """
     targets = []
     for part in filter(None, (one.strip().rstrip("/") for one in text.split(","))):
@@ -332,9 +328,9 @@ def parse_endpoints(text: str, tls: ClientTls = NO_TLS) -> list[Target]:
 
 
 class Unanswered(CallRefused):
-    """One server refused a call or did not answer: what it said, and what can be done.
+    """A call to one server failed, with the error's text and any advice for the user.
 
-    ``is_unknown`` is whether it does not know the call, as an earlier version or etcd.
+    ``is_unimplemented`` is true if the server lacks the method, as etcd or an older version may.
     """
 
     def __init__(
@@ -348,9 +344,9 @@ class Unanswered(CallRefused):
 
 
 class Conversation:
-    """A connection to one server, as whom ``--user`` of the present command says.
+    """A gRPC connection to one server, logged in as the running command's ``--user``.
 
-    A context manager; made on the command's thread, it may be used on another.
+    Use it as a context manager. Create it on the command's thread; any thread may then use it.
     """
 
     def __init__(self, target: Target) -> None:
@@ -374,9 +370,9 @@ class Conversation:
         response_type: type[Response],
         timeout_s: float = TIMEOUT_S,
     ) -> Response:
-        """Call ``method`` (``/package.Service/Name``), after a login if there is a user.
+        """Make a unary call to ``method`` (``/package.Service/Name``), logging in first if needed.
 
-        Raises Unanswered with the server's own text, or why it can not be reached.
+        Raises ServerCallFailed with the server's message, or with the reason why it is unreachable.
         """
         try:
             self._log_in(timeout_s)
@@ -387,7 +383,7 @@ class Conversation:
     def listen(
         self, method: str, request: Message, response_type: type[Response]
     ) -> Iterator[Response]:
-        """Yield what ``method`` streams, for as long as that takes; otherwise as ``ask``."""
+        """Yield the responses of a server-streaming call, without a timeout. Raises as ``call``."""
         assert self._channel is not None
         stub = self._channel.unary_stream(
             method,
@@ -427,13 +423,13 @@ def call(
     response_type: type[Response],
     timeout_s: float = TIMEOUT_S,
 ) -> Response:
-    """Call ``method`` of the server at ``target`` once; raises as ``Conversation.ask``."""
+    """Make one unary call on a new connection to ``target``. Raises ServerCallFailed."""
     with Conversation(target) as server:
         return server.ask(method, request, response_type, timeout_s)
 
 
 def _refusal(error: Any, target: Target) -> Unanswered:
-    """Return what gRPC's error says to who asked."""
+    """Convert a grpcio error to a ServerCallFailed with a diagnosis."""
     code = error.code()
     said = error.details() or code.name
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -444,9 +440,9 @@ def _refusal(error: Any, target: Target) -> Unanswered:
 
 
 def explained(said: str, target: Target) -> Obstacle:
-    """Return what a server, or gRPC in its place, ``said``, with what to do about it.
+    """Return the cause of an error ``message`` from a server or from gRPC, with advice.
 
-    Where gRPC reached no server, whatever is at ``target`` is looked at, some seconds at most.
+    If the server was not reached, this probes ``target``, which blocks for up to a few seconds.
     """
     said = printable(" ".join(said.split()))
     remedy = next((do for words, do in REMEDIES.items() if words in said), "")
@@ -460,8 +456,8 @@ def explained(said: str, target: Target) -> Obstacle:
 
 
 def advised(said: str, target: Target) -> click.ClickException:
-    """Return the driver's error with what to do about it, where that is known."""
-    # Who has an error has the driver.
+    """Convert an error message of the SQL driver to a command-line error, with any advice."""
+    # Imported lazily; a caller with a driver error has already loaded it.
     from dqlite_py.client.exceptions import CREATING, LOOKING, NAMING
 
     said = said.replace(CREATING, "--create makes it")
@@ -484,9 +480,10 @@ def call_any(
 def first_answer(
     targets: list[Target], method: str, request: Message, response_type: type[Response]
 ) -> tuple[Target, Response]:
-    """Return the first of ``targets`` that answers, and what. Only for requests that may run twice.
+    """Call ``targets`` in order, and return the first that succeeds, with its response.
 
-    Raises CallRefused if none answers: what a server said counts more than that one is down.
+    Use this only for idempotent requests. If all fail, raises CallRefused, and prefers a server's
+    own error to a refused connection.
     """
     refused: CallRefused | None = None
     for target in targets:
@@ -505,7 +502,7 @@ def list_members(targets: list[Target]) -> list[rpc_pb2.Member]:
 
 
 def told_members(targets: list[Target]) -> tuple[Target, list[rpc_pb2.Member]]:
-    """Return who tells the member list, so that it can be asked more, and ``list_members``."""
+    """Return the server that responded, and its linearizable member list sorted by id."""
     target, response = first_answer(
         targets,
         "/etcdserverpb.Cluster/MemberList",
@@ -516,10 +513,10 @@ def told_members(targets: list[Target]) -> tuple[Target, list[rpc_pb2.Member]]:
 
 
 def find_member(targets: list[Target], text: str) -> tuple[Target, rpc_pb2.Member]:
-    """Return the member with this id (hexadecimal) or name, and who told, as ``told_members``.
+    """Return the server that responded, and the member with this name or hexadecimal id.
 
-    Raises CallRefused naming the members there are, or why nobody tells; UsageError with the same
-    for what can only be a name then.
+    Raises CallRefused if there is no unique match or no server responds. In the latter case, raises
+    UsageError instead if ``text`` is not a valid id.
     """
     try:
         target, members = told_members(targets)
@@ -531,7 +528,7 @@ def find_member(targets: list[Target], text: str) -> tuple[Target, rpc_pb2.Membe
             raise click.UsageError(unknown) from None
         raise
     found = [one for one in members if one.name == text]
-    with suppress(click.UsageError):  # 0xAB is an id too, and so is one with zeros in front
+    with suppress(click.UsageError):  # an id may have a 0x prefix or leading zeros
         member_id = parse_member_id(text)
         found += [one for one in members if member_id == one.ID and one not in found]
     if len(found) == 1:
@@ -545,7 +542,7 @@ def find_member(targets: list[Target], text: str) -> tuple[Target, rpc_pb2.Membe
 
 
 def parse_member_id(text: str) -> int:
-    """Return the member id written in hexadecimal, as printed by ``member list``."""
+    """Parse a hexadecimal member id, as ``member list`` prints it. Raises UsageError."""
     try:
         member_id = int(text, 16)
     except ValueError:
@@ -555,11 +552,11 @@ def parse_member_id(text: str) -> int:
     return member_id
 
 
-# --- what lies at an address, found out without gRPC ----------------------------------------------
+# --- probing an address without gRPC --------------------------------------------------------------
 PROBE_TIMEOUT_S: Final = 3.0
 PAGE_MAX_BYTES: Final = 1 << 16
 LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
-WITNESS_PORT: Final = 2381  # of --listen-metrics-urls, if not set
+WITNESS_PORT: Final = 2381  # the default of --listen-metrics-urls
 SILENT: Final = "it is connected to, and does not answer"
 CLIENT_PORT: Final = "name the client port (--listen-client-urls, 2379 if not set)"
 PEERS: Final = f"if this is the port for members, {CLIENT_PORT}"
@@ -568,9 +565,9 @@ RENEW: Final = "put a new one into the files of --cert-file and --key-file"
 
 @dataclass(frozen=True, slots=True)
 class Obstacle:
-    """What keeps calls from a server, and what to do about it; empty where it is not known.
+    """Why calls to a server fail, and what to do about it. The texts are empty if unknown.
 
-    ``stays`` is whether it is in the address, so that there is nothing to wait for.
+    ``is_permanent`` is true if the address itself is wrong, so that waiting is pointless.
     """
 
     cause: str = ""
@@ -579,7 +576,7 @@ class Obstacle:
 
 
 def certificate_of(target: Target) -> Certificate | None:
-    """Return the certificate that a server shows, None if it shows none. Blocks."""
+    """Return the certificate that a server presents, or None if it has none. Blocks."""
     if target.tls is None:
         return None
     try:
@@ -590,9 +587,9 @@ def certificate_of(target: Target) -> Certificate | None:
 
 
 def why_unreached(target: Target) -> Obstacle:
-    """Return why gRPC does not come to stand with ``target``; no cause if it is not found.
+    """Probe ``target`` after a failed connection, and return the cause, which may be empty.
 
-    To be asked when it did not. Blocks for some seconds at most.
+    Blocks for up to a few seconds.
     """
     try:
         _connected(target).close()
@@ -621,13 +618,13 @@ def why_unreached(target: Target) -> Obstacle:
 
 
 def _is_usual(target: Target) -> bool:
-    """Whether a server would listen there that was told nothing else, as one beside a witness."""
+    """Return whether ``target`` is the default client address on this machine."""
     port = target.address.rpartition(":")[2]
     return _host(target) in LOOPBACK_HOSTS and port == str(DEFAULT_PORT)
 
 
 def _is_witness_here() -> bool:
-    """Tell whether a witness answers where it tells of itself unless told otherwise."""
+    """Return whether a witness responds on this machine's default metrics port."""
     try:
         with socket.create_connection(("localhost", WITNESS_PORT), PROBE_TIMEOUT_S) as stream:
             return bool((_page(stream) or {}).get("witness"))
@@ -636,7 +633,7 @@ def _is_witness_here() -> bool:
 
 
 def _of_clear(target: Target) -> Obstacle:
-    """Return what is wrong with a port that does not speak TLS."""
+    """Diagnose a port that does not use TLS."""
     wrong = _wrong_port(replace(target, tls=None))
     if target.tls is not None and not wrong.cause:
         return Obstacle("it does not speak TLS", f"write {_url(target, 'http')}", stays=True)
@@ -644,7 +641,7 @@ def _of_clear(target: Target) -> Obstacle:
 
 
 def _of_tls(target: Target) -> Obstacle:
-    """Return what is wrong with a port that speaks TLS."""
+    """Diagnose a port that uses TLS."""
     if target.tls is None:
         url = _url(target, "https")
         remedy = f"it needs {url}, and --cacert FILE with its authority"
@@ -652,7 +649,7 @@ def _of_tls(target: Target) -> Obstacle:
     try:
         with _opened(target, verify=False) as stream:
             certificate = _certificate(stream)
-            _page(stream)  # since TLS 1.3 a client's certificate is refused only here
+            _page(stream)  # in TLS 1.3, a client certificate is rejected only now
     except (ssl.SSLError, NotTrusted) as error:
         reason = why(error) if isinstance(error, ssl.SSLError) else str(error)
         return Obstacle(reason, "" if target.tls.cert else "show one with --cert and --key")
@@ -666,7 +663,7 @@ def _of_tls(target: Target) -> Obstacle:
 
 
 def _wrong_port(target: Target) -> Obstacle:
-    """Return whose port it is if it is not that of clients."""
+    """Return a diagnosis if the port is a peer port, a metrics port or another program's."""
     with _opened(target, verify=False, protocol="h2") as stream:
         if _speaks_http2(stream):
             return Obstacle()
@@ -686,8 +683,9 @@ def _wrong_port(target: Target) -> Obstacle:
 
 
 def _is_for_members(target: Target) -> bool:
-    """Tell whether members talk with each other there; one that asks for certificates is silent."""
-    from dqlite_py.client.calls import MEMBERS_GREETING, REFUSAL  # only here: it takes the driver
+    """Return whether this is a peer port. One that requires certificates is not detected."""
+    # Imported lazily: loads the driver.
+    from dqlite_py.client.calls import MEMBERS_GREETING, REFUSAL
 
     with suppress(OSError, NotTrusted), _opened(target, verify=False) as stream:
         stream.sendall(MEMBERS_GREETING)
@@ -697,7 +695,7 @@ def _is_for_members(target: Target) -> bool:
 
 
 def _remedy(reason: str, certificate: Certificate) -> str:
-    """Return what to do about a certificate that is not accepted."""
+    """Return advice for a server certificate that failed verification."""
     if "has expired" in reason:
         return f"it ended on {date_of(certificate.ends_s)}, so {RENEW}"
     if "issuer" in reason or "self-signed" in reason:
@@ -729,9 +727,9 @@ def _connected(target: Target) -> socket.socket:
 
 @contextmanager
 def _opened(target: Target, *, verify: bool, protocol: str = "http/1.1") -> Iterator[socket.socket]:
-    """Give a connection to the server, under TLS if ``target`` says so.
+    """Yield a socket that is connected to the server, with TLS if ``target`` uses it.
 
-    Raises NotTrusted if TLS does not come to stand, StartRefused for a file that does not do.
+    Raises NotTrusted if the TLS handshake fails, and StartRefused for an unusable file.
     """
     with _connected(target) as raw:
         if target.tls is None:
@@ -747,7 +745,7 @@ def _opened(target: Target, *, verify: bool, protocol: str = "http/1.1") -> Iter
 
 
 def _speaks_http2(stream: socket.socket) -> bool:
-    """Tell whether the first frame is one of settings. Source: RFC 9113 section 3.4."""
+    """Return whether the server's first frame is SETTINGS. Source: RFC 9113 section 3.4."""
     try:
         stream.sendall(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0))
         with stream.makefile("rb") as answer:
@@ -759,7 +757,7 @@ def _speaks_http2(stream: socket.socket) -> bool:
 
 
 def _speaks_tls(target: Target) -> bool:
-    """Tell whether whoever listens answers a handshake, be it with a refusal in TLS."""
+    """Return whether the listener responds to a TLS handshake, even if with an alert."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -783,7 +781,7 @@ def _certificate(stream: socket.socket) -> Certificate:
 
 
 def _page(stream: socket.socket) -> dict[str, Any] | None:
-    """Return the JSON of /version, empty if there is another answer, None if there is none."""
+    """Return the JSON object at /version: empty for any other response, None for no response."""
     connection = http.client.HTTPConnection("localhost", timeout=PROBE_TIMEOUT_S)
     connection.sock = stream
     try:

@@ -1,4 +1,4 @@
-"""``dqlite-py sql``: SQL on the databases of a cluster, typed, from a pipe, or one statement."""
+"""``dqlite-py sql``: runs SQL from a terminal, a pipe or the command line."""
 
 from __future__ import annotations
 
@@ -58,20 +58,19 @@ from dqlite_py.system.disk import atomic_write
 
 # --- the state of a shell, and what happens to a line of input ------------------------------------
 class Finished(Exception):
-    """The user wants to leave."""
+    """The user has quit the shell."""
 
 
 class Stopped(click.ClickException):
-    """What a shell was to run failed, so that the rest is not run."""
+    """A statement or command of a script failed, so the rest of the script is not run."""
 
 
 class Shell:
-    """Runs statements and commands on one database at a time; each statement is a transaction.
+    """The state of the SQL shell: the open database in autocommit mode, and the output settings.
 
-    ``paged``: results go through a pager, and long work shows its progress.
-
-    A database that is to be created is made for the first thing that needs it, or by ``make``: one
-    that is refused anyway leaves none behind.
+    If ``interactive``, results go through a pager and long operations show their progress. With
+    ``--create``, the database is created only when it is first needed, or by
+    ``create_pending_database``, so a rejected command leaves no empty database behind.
     """
 
     def __init__(
@@ -85,7 +84,7 @@ class Shell:
         self._targets = targets
         self._connection: Connection | None = None
         self._servers: Servers | None = None
-        self._unmade = ""  # the database that is to be created
+        self._unmade = ""  # the name of the database that --create has yet to create
         if settings.database:
             try:
                 self.open(settings.database)
@@ -99,19 +98,19 @@ class Shell:
 
     @property
     def database(self) -> str:
-        """The database that is open, empty if none is."""
+        """The name of the open database; empty if there is none."""
         if self._connection is None:
             return self._unmade
         return self._connection.session.settings.database
 
     @property
     def is_unmade(self) -> bool:
-        """Whether the database is still to be created."""
+        """Whether ``--create`` has yet to create the database."""
         return bool(self._unmade)
 
     @property
     def connection(self) -> Connection:
-        """The open connection. Raises UsageError if no database is open."""
+        """The connection to the open database. Raises UsageError if no database is open."""
         self.make()
         if self._connection is None:
             raise click.UsageError("no database is open: .databases lists them, .open NAME opens")
@@ -119,7 +118,7 @@ class Shell:
 
     @property
     def servers(self) -> Servers:
-        """The cluster, whether a database is open or not."""
+        """The driver's access to the cluster, which works even if no database is open."""
         self.make()
         if self._connection is not None:
             return self._connection.session.servers
@@ -131,7 +130,7 @@ class Shell:
         return self._servers
 
     def make(self) -> None:
-        """Create and open the database that is to be created, if there is one. Raises Stopped."""
+        """Create and open the database that ``--create`` named, if pending. Raises ScriptAborted."""
         database, self._unmade = self._unmade, ""
         if database:
             try:
@@ -140,13 +139,14 @@ class Shell:
                 raise Stopped(str(error)) from None
 
     def judge(self, text: str) -> None:
-        """Raise OperationalError if a database would be made for statements in vain.
+        """Raise OperationalError if the first transaction of ``text`` would fail on a new database.
 
-        They are to happen together, unless they begin or end transactions themselves.
+        This dry run avoids creating a database for statements that then fail. The statements count
+        as one transaction unless they begin or end transactions themselves.
         """
         first = first_transaction(text) if self._unmade else []
         if first:
-            from dqlite_py.sqlite.dry_run import refusal_by_new  # only here: it takes SQLite
+            from dqlite_py.sqlite.dry_run import refusal_by_new  # imported lazily: loads SQLite
 
             late_s = time.monotonic() + JUDGED_S
             said = ((one, ()) for one in first)
@@ -154,7 +154,7 @@ class Shell:
                 raise OperationalError(refusal.message)
 
     def open(self, database: str, *, create: bool = False) -> None:
-        """Leave the open database and open this one. Raises the driver's errors."""
+        """Close the open database and open ``database``. Raises the driver's errors."""
         self.make()
         settings = self._settings.with_changes(database=database, autocommit=True, create=create)
         first = Connection(open_session(settings, self._dial))
@@ -168,7 +168,7 @@ class Shell:
         self._connection = Connection(open_session(patient, self._dial))
 
     def close(self) -> None:
-        """Leave the open database; an open transaction is undone."""
+        """Close the open database, which rolls back any open transaction."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None
@@ -177,11 +177,11 @@ class Shell:
             self._servers = None
 
     def set_consistency(self, text: str) -> None:
-        """Read with this consistency from now on. Raises InterfaceError."""
+        """Set the consistency level for subsequent reads. Raises InterfaceError."""
         self.consistency = str(Consistency.parse(text))
 
     def run_statement(self, sql: str) -> None:
-        """Run one statement and print what it returns. Raises the driver's errors."""
+        """Run one statement and print its result. Raises the driver's errors."""
         began_s = time.monotonic()
         self.judge(sql)
         with self.connection.execute(sql, consistency=self.consistency) as cursor:
@@ -193,15 +193,15 @@ class Shell:
             click.echo(f"{time.monotonic() - began_s:.3f} s", err=True)
 
     def print_rows(self, cursor: Cursor) -> None:
-        """Print the rows as the mode says."""
+        """Print the rows of a cursor in the current output mode."""
         self.print_found([column[0] for column in cursor.description or ()], iter(cursor))
 
     def print_found(self, names: Sequence[str], rows: Iterator[Row]) -> None:
-        """Print rows with these names of columns as the mode says."""
+        """Print rows under the given column names in the current output mode."""
         self.print_lines(iter(self.style.lines(names, rows, self.style.heading)))
 
     def print_lines(self, lines: Iterator[str]) -> None:
-        """Print lines as they come, through the pager if they may be many.
+        """Print lines as they arrive, through the pager if the shell is interactive.
 
         A terminal gets control characters as escapes. A pipe or a file gets the exact text.
         """
@@ -211,12 +211,12 @@ class Shell:
             for lot in _lots(lines):
                 click.echo(lot, color=True)  # otherwise click deletes what looks like a colour
             return
-        # less then ends by itself if everything fits on the screen.
+        # With these options, less exits by itself if everything fits on the screen.
         os.environ.setdefault("LESS", "-FRSX")
         click.echo_via_pager(f"{line}\n" for line in lines)
 
     def attend(self) -> AbstractContextManager[None]:
-        """Say what is waited for if the servers go meanwhile; see ``attentively``."""
+        """Return a context that reports lost servers; see ``monitor_connection_loss``."""
 
         def asked() -> Servers | None:
             connection = self._connection
@@ -225,7 +225,7 @@ class Shell:
         return attentively(self._targets, asked)
 
     def run_text(self, text: str | Batch, command: Callable[[Shell, str], Any]) -> None:
-        """Run what was typed: a command with its dot, or statements one after the other."""
+        """Run one unit of input: a dot command, a batch, or a sequence of statements."""
         with self.attend():
             if isinstance(text, Batch):
                 self._run_batch(text)
@@ -253,7 +253,7 @@ class Shell:
 
 
 def explain_tree(connection: Connection, sql: str) -> Iterator[str]:
-    """Yield how SQLite would run a statement, indented by what is part of what."""
+    """Yield the query plan of a statement as an indented tree."""
     depths = {0: -1}
     rows = connection.execute(f"EXPLAIN QUERY PLAN {sql}").fetchall()
     if not rows:
@@ -264,15 +264,15 @@ def explain_tree(connection: Connection, sql: str) -> Iterator[str]:
 
 
 # --- databases to files and back ------------------------------------------------------------------
-LINES_MAX: Final = 256  # written at once
+LINES_MAX: Final = 256  # per write to standard output
 WRITTEN_EVERY_S: Final = 0.05
-IMPORTED_ROWS = 2000  # a transaction
-AT_ONCE_BYTES: Final = 256 << 10  # of a file that is run in one request
-JUDGED_S: Final = 0.5  # what would be the first in a database, before there is one
+IMPORTED_ROWS = 2000  # per transaction
+AT_ONCE_BYTES: Final = 256 << 10  # a file up to this size is run in one request
+JUDGED_S: Final = 0.5  # for the dry run before a database is created
 
 
 def _lots(lines: Iterator[str]) -> Iterator[str]:
-    """Yield many lines at once where they come fast: each piece is flushed."""
+    """Join lines that arrive quickly into chunks, because every write is flushed."""
     lot, written_s = [], -math.inf
     for line in lines:
         lot.append(line)
@@ -285,19 +285,19 @@ def _lots(lines: Iterator[str]) -> Iterator[str]:
 
 
 def _progress(shell: Shell, length: int, label: str) -> Any:
-    """Return a bar for so many bytes on standard error, hidden where nobody looks."""
+    """Return a progress bar for ``length`` bytes, hidden unless the shell is interactive."""
     hidden = not (shell.paged and sys.stderr.isatty())
     return click.progressbar(length=length, label=label, file=sys.stderr, hidden=hidden)
 
 
 def _size_bytes(shell: Shell) -> int:
-    """Return how large the open database is."""
+    """Return the size of the open database."""
     listed = finish(databases.listed(shell.servers))
     return next((one.size_bytes for one in listed if one.name == shell.database), 0)
 
 
 def back_up(shell: Shell, path: str) -> None:
-    """Write the database to a new file; what is at ``path`` is replaced when all has arrived."""
+    """Download the database to ``path``, which is replaced only once the copy is complete."""
     name, partial = shell.connection.session.settings.database, f"{path}.partial"
     try:
         with (
@@ -317,10 +317,10 @@ def back_up(shell: Shell, path: str) -> None:
 
 
 def dump(shell: Shell, *tables: str) -> None:
-    """Print the database, or some tables with their indexes and triggers, as SQL that makes them.
+    """Print the database, or the given tables with their indexes and triggers, as SQL.
 
-    The dump shows one state, with the changes of an open transaction. A single table is read
-    without copying the others, which may be large or damaged.
+    The dump shows one consistent state, including the changes of an open transaction. A single
+    table is read without copying the others, which may be large or damaged.
     """
     tables = tuple(name for name in tables if name != "--preserve-rowids")  # always done
     is_one_table = len(tables) == 1 and "%" not in tables[0]
@@ -335,9 +335,9 @@ def dump(shell: Shell, *tables: str) -> None:
 
 
 def restore(shell: Shell, path: str) -> None:
-    """Replace the database by a file of SQLite, wholly or not at all."""
+    """Atomically replace the database's content by that of a SQLite file."""
     with open(path, "rb") as file:
-        if file.read(len(SQLITE)) not in (SQLITE, b""):  # to SQLite an empty file is a database
+        if file.read(len(SQLITE)) not in (SQLITE, b""):  # SQLite treats an empty file as a database
             raise click.ClickException(f"{path}: not a database of SQLite; .read runs SQL")
     if shell.paged and any(shell.connection.execute(TABLES, ("%",))):
         click.confirm(f"Replace all that is in {shell.database}?", abort=True, err=True)
@@ -348,15 +348,15 @@ def restore(shell: Shell, path: str) -> None:
             shell.connection.restore(path, lambda done: bar.update(done - bar.pos))
     except BaseException:
         if is_new:
-            with suppress(Error):  # why the file is not in counts more
+            with suppress(Error):  # report the original error instead
                 finish(databases.drop(shell.servers, shell.database))
         raise
 
 
 def read(shell: Shell, path: str) -> None:
-    """Run the statements of a file, all of them or none, one by one if it is long.
+    """Run the statements of a file as one transaction, streaming them if the file is large.
 
-    One with BEGIN, COMMIT or SAVEPOINT decides for itself what belongs together.
+    A file that contains BEGIN, COMMIT or SAVEPOINT controls its own transactions.
     """
     with open(path, "rb") as raw:
         require_text(path, raw.read(len(SQLITE)))
@@ -393,7 +393,7 @@ def read(shell: Shell, path: str) -> None:
 
 
 def _run_of(path: str, number: int, work: str | Batch, connection: Connection) -> None:
-    """Run statements of a file; raise ClickException naming the line."""
+    """Run statements from a file. Raises ClickException with the line number."""
     try:
         if isinstance(work, Batch):
             work.run(connection)
@@ -404,10 +404,10 @@ def _run_of(path: str, number: int, work: str | Batch, connection: Connection) -
 
 
 def import_csv(shell: Shell, path: str, table: str) -> None:
-    """Insert the lines of a CSV file; see ``sql_import`` for what that may look like.
+    """Insert the lines of a CSV file into a table, and create the table if it does not exist.
 
-    A table that does not exist is made of them. Each 2,000 lines are a transaction, so that others
-    can write between them; an error says how many lines are in.
+    See ``csv_import`` for the accepted formats. Every 2,000 lines form one transaction, so other
+    clients can write in between. After an error, prints how many lines were imported.
     """
     known: dict[str, str] = {}
     if not shell.is_unmade:
@@ -441,7 +441,7 @@ def import_csv(shell: Shell, path: str, table: str) -> None:
 
 # --- commands that begin with a dot ---------------------------------------------------------------
 KEYSPACE: Final = "etcd"
-# What a member offers of etcd's keyspace is no table of a file, so SQLite lists it elsewhere.
+# The tables of etcd's keyspace are virtual, so SQLite lists them only as modules.
 OFFERED = """
     SELECT module.name, group_concat(field.name, ', ')
     FROM pragma_module_list AS module, pragma_table_xinfo(module.name) AS field
@@ -463,7 +463,7 @@ SCHEMA = """
 
 
 class Dot(NamedTuple):
-    """A command: what stands after its name, what it does, and the function for it."""
+    """A dot command of the shell: its argument synopsis, its help text and its implementation."""
 
     arguments: str
     text: str
@@ -471,7 +471,7 @@ class Dot(NamedTuple):
 
 
 def _offered(shell: Shell, pattern: str) -> list[tuple[str, str]]:
-    """Return names and columns of the tables of etcd's keyspace, if that is open."""
+    """Return the names and columns of the keyspace's virtual tables, if the keyspace is open."""
     if shell.database != KEYSPACE:
         return []
     return [(name, columns) for name, columns in shell.connection.execute(OFFERED, (pattern,))]
@@ -540,7 +540,7 @@ def _drop(shell: Shell, name: str) -> None:
 
 
 def _quota(shell: Shell, name: str, size: str) -> None:
-    if not size.isdecimal() or len(size) > 18:  # the call has room for so many digits
+    if not size.isdecimal() or len(size) > 18:  # must fit in a 64-bit integer
         raise click.UsageError("the size is a number of bytes, 0 for no limit")
     if name == KEYSPACE:
         raise click.UsageError("the servers' --quota-backend-bytes limits etcd's keyspace")
@@ -583,7 +583,7 @@ DOTS: Final = {
 
 
 def run_dot(shell: Shell, line: str) -> None:
-    """Run a command. Raises UsageError if there is none, and what the command raises."""
+    """Run a dot command. Raises UsageError for an unknown command or wrong arguments."""
     name, _, rest = line.partition(" ")
     dot = DOTS.get(name)
     if dot is None:
@@ -608,13 +608,13 @@ NAMES = """
     WHERE t.schema = 'main' AND t.type <> 'shadow'
 """
 
-# An election takes less; whoever mistyped an address should not wait for long.
+# Longer than an election, but short enough for a user who mistyped an address.
 TIMEOUT_S = 10.0
-STATEMENT_S = 900.0  # with its way to the others, once a server has answered
+STATEMENT_S = 900.0  # per statement, including replication, once a server has responded
 
 
 def _as_sqlite3(function: Callable[..., None]) -> Any:
-    """Add what people type to sqlite3; ``-csv`` would be read as ``-c sv`` otherwise."""
+    """Add sqlite3's options to the command. Otherwise ``-csv`` would be parsed as ``-c sv``."""
     for name in SQLITE3S:
         flag = click.option(f"-{name}", f"--{name}", "sqlite3s", flag_value=name, hidden=True)
         function = flag(function)
@@ -693,7 +693,7 @@ def command(
 def _opened(
     settings: dict[str, Any], targets: Sequence[Target], style: Style, *, paged: bool
 ) -> Shell:
-    """Return a shell whose database, if one is named, has answered. Raises ClickException."""
+    """Return a shell that is connected to the named database, if any. Raises ClickException."""
     database = settings["database"]
     if "://" in database:
         raise click.ClickException(
@@ -723,13 +723,13 @@ def _opened(
 
 
 def run_all(shell: Shell, texts: Iterable[tuple[int, str | Batch]]) -> None:
-    """Run everything, until an error or .quit. Raises Stopped naming the line."""
+    """Run numbered inputs until an error or .quit. Raises ScriptAborted with the line number."""
     for number, text in texts:
         try:
             shell.run_text(text, run_dot)
         except Finished:
             return
-        except (BrokenPipeError, Stopped):  # whoever reads has seen enough; no line is to blame
+        except (BrokenPipeError, Stopped):  # not the fault of any line
             raise
         except (Error, OSError, click.ClickException) as error:
             is_file = isinstance(text, str) and not text.startswith(".") and os.path.isfile(text)
@@ -738,7 +738,7 @@ def run_all(shell: Shell, texts: Iterable[tuple[int, str | Batch]]) -> None:
 
 
 def converse(shell: Shell) -> None:
-    """Ask for one thing after the other until the user leaves."""
+    """Run the interactive prompt until the user quits."""
     from dqlite_py.cli.sql_prompt import Words, meant, open_prompt
 
     prompt = open_prompt(Words(DOTS, lambda: _names(shell)))
@@ -758,7 +758,7 @@ def converse(shell: Shell) -> None:
 
 
 def _reason(error: Exception) -> str:
-    """Return what went wrong, without the number that the system has for it."""
+    """Return an error's message, without the errno."""
     if isinstance(error, click.ClickException):
         return error.message
     if isinstance(error, OSError) and error.filename is not None:
@@ -767,7 +767,7 @@ def _reason(error: Exception) -> str:
 
 
 def _names(shell: Shell) -> list[str]:
-    """Return the names of tables and columns; none if no server tells them now."""
+    """Return the names to complete: tables and columns, or databases. Empty after an error."""
     try:
         with shell.attend():
             if not shell.database:

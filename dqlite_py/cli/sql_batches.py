@@ -1,4 +1,4 @@
-"""Runs consecutive writes of the shell's input together, and finds the line of an error.
+"""Batching of consecutive writes in the shell's input, with the line number of any error.
 
 A statement by itself costs a round trip to the leader, and a dump has one for each row.
 """
@@ -50,12 +50,12 @@ class Batch:
 
 
 def place_of_error(number: int, work: str | Batch) -> str:
-    """Return where an item of ``batched`` has failed, for a message."""
+    """Return the line or lines at which an item of ``batch_writes`` failed, for a message."""
     return work.place_of_error if isinstance(work, Batch) else f"line {number}"
 
 
 def batched(texts: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str | Batch]]:
-    """Yield ``texts``, with consecutive writes as batches."""
+    """Yield the numbered ``texts``, with consecutive writes grouped into batches."""
     batch, characters = Batch(), 0
     for number, text in texts:
         joins = _only_writes(text)

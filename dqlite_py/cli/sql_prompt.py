@@ -1,4 +1,4 @@
-"""The line editor: completion, colours, and a history that outlives the shell."""
+"""The shell's line editor, with completion, syntax highlighting and a persistent history."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ DOTLESS = re.compile(r"\s*(exit|help|quit)\s*;?\s*", re.IGNORECASE)
 
 
 def meant(text: str) -> str:
-    """Return what was typed, with the dot that other shells do without; it is no SQL."""
+    """Turn a bare ``exit``, ``help`` or ``quit`` into its dot command; leave other text as is."""
     found = DOTLESS.fullmatch(text)
     return f".{found[1].lower()}" if found else text
 
 
 class Words(Completer):
-    """Completes commands at the start of a line, elsewhere names of the database and keywords."""
+    """Completes dot commands at the start of a line, and elsewhere schema names and keywords."""
 
     def __init__(self, commands: Iterable[str], names: Callable[[], Iterable[str]]) -> None:
         self._commands = sorted(commands)
@@ -44,7 +44,7 @@ class Words(Completer):
     def get_completions(
         self, document: Document, complete_event: CompleteEvent
     ) -> Iterable[Completion]:
-        """Yield what the word before the cursor can become."""
+        """Yield the completions of the word before the cursor."""
         del complete_event
         begun = document.get_word_before_cursor(pattern=WORD)
         if document.text_before_cursor.startswith(".") and " " not in document.text_before_cursor:
@@ -85,7 +85,7 @@ class OptionalHistory(FileHistory):
 
 
 def open_prompt(completer: Completer) -> PromptSession[str]:
-    """Return the editor. Enter sends whole statements, and otherwise begins a new line."""
+    """Return the line editor. Enter submits a complete statement, and otherwise adds a line."""
     keys = KeyBindings()
 
     @keys.add("enter")

@@ -1,4 +1,4 @@
-"""Splits the shell's input into commands and statements, in time that is linear in its size."""
+"""Splitting of the shell's input into dot commands and statements, in linear time."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ TRANSACTIONS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEA
 
 
 def first_transaction(text: str) -> list[str]:
-    """Return what of a script happens first, or not at all.
+    """Return the statements of a script's first transaction, for a dry run.
 
-    Nothing if it has a pragma of those that say how statements work: more may be allowed then.
+    Returns none if the script enables a pragma that changes how statements behave, because the dry
+    run could then reject valid SQL.
     """
     parts = [part for part in sqltext.split(text) if sqltext.verb(part)]
     pragmas = [parted(part) for part in parts if sqltext.verb(part) == "PRAGMA"]
@@ -31,7 +32,7 @@ def first_transaction(text: str) -> list[str]:
 
 
 def beginning(texts: Iterable[tuple[int, str]], characters: int) -> str:
-    """Return the first statements of a script, until they have so many characters."""
+    """Return the first statements of a script, until they total at least ``characters``."""
     taken = []
     for _, text in texts:
         taken.append(text)
@@ -42,18 +43,18 @@ def beginning(texts: Iterable[tuple[int, str]], characters: int) -> str:
 
 
 PAUSE: Final = ""
-"""In place of a line: more input may take a while, so nothing may be held back until it comes."""
+"""Takes the place of a line when input stalls, so that buffered statements run immediately."""
 
 CLOSERS: Final = {"/": "*/", "'": "'", '"': '"', "`": "`", "[": "]"}
 _SPACE: Final = re.compile(r"\s*+\Z")
 
 
 class Sql(str):
-    """Exactly one statement, which is never a command of the shell."""
+    """Text that is exactly one SQL statement, and never a dot command."""
 
 
 def whole(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
-    """Yield each command, statement and PAUSE with the number of the line on which it begins."""
+    """Yield each command, statement and INPUT_PAUSE with the number of its first line."""
     splitter, number = _Splitter(), 0
     for line in lines:
         number += line != PAUSE

@@ -1,4 +1,4 @@
-"""How the text of a setting becomes its value; each function raises InvalidSetting by its name."""
+"""Parsers for the values of settings. Each takes the setting's name, for its InvalidSetting."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dqlite_py.records import dataclass
 Parse = Callable[[str, Any], Any]
 
 LOG_LEVELS = ("debug", "info", "warning", "error", "critical")
-# etcd's other words for them; nothing is logged above an error that stops the server.
+# etcd's other level names. No level is above that of an error that stops the server.
 _LOG_LEVELS_OF_ETCD = {
     "warn": "warning",
     "dpanic": "critical",
@@ -29,13 +29,13 @@ _BASES = ("0x", "0o", "0b")
 _SCIENTIFIC = re.compile(r"[0-9](\.[0-9]{1,18})?[eE]\+?[0-9]{1,2}")
 ANY = ("*",)
 NAME_MAX_LENGTH = 128
-INTEGER_MAX = 2**63 - 1  # of etcd's flags, and of the messages in which some of them are told
+INTEGER_MAX = 2**63 - 1  # the limit of etcd's flags, and of the messages that carry some of them
 
 
 def text(setting: str, value: Any) -> str:
-    """Return any text that can be a path: UTF-8 without a zero, as SQLite takes it.
+    """Parse text that is valid as a SQLite path: UTF-8 without a zero byte.
 
-    A settings file may have a whole number in its place.
+    An integer from a settings file is converted to text.
     """
     if isinstance(value, int) and not isinstance(value, bool):
         return str(value)
@@ -50,7 +50,7 @@ def text(setting: str, value: Any) -> str:
 
 
 def member_name(setting: str, value: Any) -> str:
-    """Return the name of a member."""
+    """Parse a member name, which must be printable and contain no slash."""
     name = text(setting, value)
     if not name or len(name) > NAME_MAX_LENGTH or not name.isprintable() or "/" in name:
         raise InvalidSetting(
@@ -61,13 +61,13 @@ def member_name(setting: str, value: Any) -> str:
 
 
 def listed(setting: str, value: Any) -> list[str]:
-    """Return the items of a list, or of text that commas separate; empty ones are left out."""
+    """Parse a list, or comma-separated text, and drop the empty items."""
     items = value if isinstance(value, list | tuple) else text(setting, value).split(",")
     return [text(setting, item).strip() for item in items if item]
 
 
 def urls(schemes: Sequence[str] = ALL_SCHEMES) -> Parse:
-    """Return a reader of URLs of these schemes; one that comes again counts once (etcd)."""
+    """Return a parser for a list of URLs with these schemes. Like etcd, it drops duplicates."""
 
     def parse(setting: str, value: Any) -> tuple[str, ...]:
         found = [str(Endpoint.parse(setting, item, schemes)) for item in listed(setting, value)]
@@ -77,7 +77,7 @@ def urls(schemes: Sequence[str] = ALL_SCHEMES) -> Parse:
 
 
 def switch(setting: str, value: Any) -> bool:
-    """Return a truth value."""
+    """Parse a boolean, such as true, false, 1, 0, on or off."""
     word = str(value).strip().lower()
     if word not in _SWITCH_WORDS:
         raise InvalidSetting(setting=setting, reason=f"{value!r} is neither true nor false")
@@ -85,13 +85,13 @@ def switch(setting: str, value: Any) -> bool:
 
 
 def log_level(setting: str, value: Any) -> str:
-    """Return one of LOG_LEVELS."""
+    """Parse a log level, including etcd's names, into one of LOG_LEVELS."""
     level = text(setting, value).lower()
     return one_of(LOG_LEVELS)(setting, _LOG_LEVELS_OF_ETCD.get(level, level))
 
 
 def log_outputs(setting: str, value: Any) -> tuple[str, ...]:
-    """Return where log lines go, each place once; ``default`` stands alone (etcd behaviour)."""
+    """Parse the list of log outputs. As in etcd, ``default`` cannot be combined with others."""
     places = names(setting, value)
     if len(set(places)) != len(places) or not places:
         raise InvalidSetting(setting=setting, reason="name at least one place, and none twice")
@@ -107,17 +107,17 @@ def log_outputs(setting: str, value: Any) -> tuple[str, ...]:
 
 
 def names(setting: str, value: Any) -> tuple[str, ...]:
-    """Return the items of a list, or of text that commas separate."""
+    """Parse a list, or comma-separated text, into a tuple."""
     return tuple(listed(setting, value))
 
 
 def names_or_any(setting: str, value: Any) -> tuple[str, ...]:
-    """Return the items as ``names`` does; none of them mean all."""
+    """Parse a list as ``parse_names`` does, but return the wildcard if it is empty."""
     return names(setting, value) or ANY
 
 
 def named_urls(setting: str, value: Any) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """Return members and their URLs of etcd's ``name=URL,name=URL``; a name may come again."""
+    """Parse etcd's ``name=URL,name=URL`` into each member's URLs. A name may repeat."""
     found: dict[str, list[str]] = {}
     for item in listed(setting, value):
         name, equals, address = item.partition("=")
@@ -128,7 +128,7 @@ def named_urls(setting: str, value: Any) -> tuple[tuple[str, tuple[str, ...]], .
 
 
 def one_of(choices: Sequence[str], *, empty: str | None = None) -> Callable[[str, Any], str]:
-    """Return a reader of one of ``choices`` in any case; ``empty`` is what nothing means, if so."""
+    """Return a case-insensitive parser for ``choices``. Empty text yields ``empty``, if set."""
     known = {choice.lower(): choice for choice in choices}
 
     def parse(setting: str, value: Any) -> str:
@@ -147,9 +147,9 @@ def one_of(choices: Sequence[str], *, empty: str | None = None) -> Callable[[str
 def integer(
     low: int | None, high: int = INTEGER_MAX, *, zero: int = 0
 ) -> Callable[[str, Any], int]:
-    """Return a reader of whole numbers from ``low`` to ``high``, written as Go takes them.
+    """Return a parser for integers from ``low`` to ``high``, in Go's notation.
 
-    With ``zero`` 0 means so many (etcd behaviour for some settings).
+    If ``zero`` is set, it replaces a value of 0 (etcd behaviour for some settings).
     """
 
     def parse(setting: str, value: Any) -> int:
@@ -174,7 +174,7 @@ def integer(
 
 
 def integer_or_zero(low: int) -> Callable[[str, Any], int]:
-    """Return a reader of whole numbers from ``low`` on, and of 0, which selects a default."""
+    """Return a parser for integers of at least ``low``, and for 0, which selects a default."""
 
     def parse(setting: str, value: Any) -> int:
         return integer(None)(setting, value) and integer(low)(setting, value)
@@ -183,17 +183,17 @@ def integer_or_zero(low: int) -> Callable[[str, Any], int]:
 
 
 def _whole(value: Any) -> int:
-    """Return the number that a text means.
+    """Convert a value to an integer. Raises ValueError.
 
-    0x10 is 16, as Go has it, but 010 is 10: whoever writes that does not think of Go. Helm writes
-    large numbers as 8.589934592e+09.
+    0x10 is 16 as in Go, but 010 is 10, because users rarely mean octal. Scientific notation is
+    accepted, because Helm writes large numbers as 8.589934592e+09.
     """
     if isinstance(value, str):
         given = value.strip()
         if given.lstrip("+-")[:2].lower() in _BASES:
             return int(given, 0)
         if _SCIENTIFIC.fullmatch(given):
-            from decimal import Decimal  # only here: a third of a megabyte
+            from decimal import Decimal  # imported lazily: takes 300 KB
 
             number = Decimal(given)
             if number == number.to_integral_value():
@@ -203,7 +203,7 @@ def _whole(value: Any) -> int:
 
 # --- durations: Go's ``1h2m3.5s`` on the command line, nanoseconds in files ----------------------
 NANOSECONDS_A_SECOND = 1_000_000_000
-LEAST_NANOSECONDS = 1_000_000  # of a number without a unit: who writes less means something else
+LEAST_NANOSECONDS = 1_000_000  # a smaller number without a unit was not meant as nanoseconds
 LONGEST_S = 2**63 / NANOSECONDS_A_SECOND  # 292 years: Go counts nanoseconds in 64 bits
 _UNITS_S = {
     "ns": 1e-9,
@@ -219,10 +219,7 @@ _PIECE = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|\u00b5s|\u03bcs|ms|s|m|h)")
 
 
 def seconds(text: str) -> float | None:
-    """Return the seconds that a Go duration means, None if it is none; "0" needs no unit.
-
-    One of more than LONGEST_S is none.
-    """
+    """Parse a Go duration into seconds. Return None if it is invalid or too long for Go."""
     sign, rest = (-1.0, text[1:]) if text.startswith("-") else (1.0, text.removeprefix("+"))
     total_s = unsigned_duration_s(rest)
     return sign * total_s if total_s is not None and total_s < LONGEST_S else None
@@ -239,7 +236,7 @@ def unsigned_duration_s(text: str) -> float | None:
     return total_s if text and position == len(text) else None
 
 
-# crontab(5) has these words for them, and @reboot, which is no time.
+# The nicknames of crontab(5), except @reboot, which is not a time.
 _CRON_WORDS = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
@@ -252,11 +249,11 @@ _CRON_WORDS = {
 
 
 def cron(setting: str, value: Any) -> str:
-    """Return a schedule in cron's five fields, also for a word such as @daily; empty for none."""
+    """Parse a cron schedule, or a nickname such as @daily, into five fields. May be empty."""
     schedule = text(setting, value).strip()
     schedule = _CRON_WORDS.get(schedule.lower(), schedule)
     if schedule:
-        from cronsim import CronSim, CronSimError  # only here: most servers have no schedule
+        from cronsim import CronSim, CronSimError  # imported lazily: most servers have no schedule
 
         try:
             if len(schedule.split()) != 5 or next(CronSim(schedule, datetime.now()), None) is None:
@@ -271,9 +268,10 @@ def cron(setting: str, value: Any) -> str:
 
 
 def duration(low_s: float = 0.0, *, zero_s: float = 0.0) -> Callable[[str, Any], float]:
-    """Return a reader of durations of at least ``low_s``; a whole number is nanoseconds (etcd).
+    """Return a parser for durations of at least ``low_s``, which yields seconds.
 
-    Only a settings file can hold a number that is none of text. With ``zero_s`` 0 means that long.
+    An integer, which only a settings file can contain, means nanoseconds (etcd behaviour). If
+    ``zero_s`` is set, it replaces a duration of 0.
     """
 
     def parse(setting: str, value: Any) -> float:
@@ -319,20 +317,20 @@ CIPHER_SUITES = {
     "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256": "ECDHE-RSA-CHACHA20-POLY1305",
     "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256": "ECDHE-ECDSA-CHACHA20-POLY1305",
 }
-"""The names that etcd takes (Go's, which are IANA's) and OpenSSL's names for the same."""
+"""OpenSSL's name for each cipher suite name that etcd accepts (Go's, which are IANA's)."""
 
 CIPHER_SUITES_OF_1_3 = (
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
     "TLS_CHACHA20_POLY1305_SHA256",
 )
-"""Taken as well, and always spoken where TLS 1.3 is (etcd behaviour)."""
+"""Accepted but not configurable: they are always enabled with TLS 1.3 (etcd behaviour)."""
 
 
 def cipher_suites(setting: str, value: Any) -> tuple[str, ...]:
-    """Return OpenSSL's names of cipher suites given by etcd's; those of TLS 1.3 are no choice.
+    """Translate etcd's cipher suite names to OpenSSL's, dropping those of TLS 1.3.
 
-    Guides to hardening still name ChaCha20's as Go did once, without the hash.
+    Go's former ChaCha20 names, without the hash, are accepted because hardening guides use them.
     """
     found = []
     for given in listed(setting, value):
@@ -355,7 +353,7 @@ JWT_TTL_S = 300.0  # etcd's default
 
 @dataclass(frozen=True, slots=True)
 class JwtConfig:
-    """How JSON web tokens are signed; paths of PEM files, of HMAC one file of the shared secret."""
+    """Settings for signing JWTs. Keys are paths of PEM files, or of the secret for HMAC."""
 
     sign_method: str
     public_key_file: str = ""
@@ -364,7 +362,7 @@ class JwtConfig:
 
 
 def token_kind(setting: str, value: Any) -> JwtConfig | None:
-    """Return what ``simple`` or ``jwt,sign-method=RS256,pub-key=FILE,...`` asks for."""
+    """Parse ``jwt,sign-method=RS256,pub-key=FILE,...``. Return None for ``simple``."""
     kind, *options = text(setting, value).split(",")
     if kind in {SIMPLE, ""}:
         return None
