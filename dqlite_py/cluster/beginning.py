@@ -26,9 +26,9 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfState
 from dqlite_py.records import dataclass
 from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.assembly import bootstrap_manifest, joining_manifest
 from dqlite_py.replica.catalog import unpack_member
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.startup import bootstrap_manifest, joining_manifest
 from dqlite_py.seams import Disk
 
 MARK_BYTES = 16

@@ -38,7 +38,7 @@ from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.log_extent import LogExtent
-from dqlite_py.replica.membership import (
+from dqlite_py.replica.member_changes import (
     ChangeContext,
     apply_change,
     decode_context,

@@ -11,57 +11,51 @@ from dataclasses import field
 from functools import partial
 from typing import Any
 
-from dqlite_py.errors import InvariantBroken, StartRefused
-from dqlite_py.journal import manifest as manifests
+from dqlite_py.errors import InvariantBroken
 from dqlite_py.journal.datadir import (
     EXPORT_DIRECTORY,
-    MANIFEST_FILE,
     REPAIR_DIRECTORY,
     STAGING_DIRECTORY,
-    TEMPORARY_DIRECTORY,
     DataDir,
 )
 from dqlite_py.journal.log_writer import StorageLimits
-from dqlite_py.journal.manifest import Manifest
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.peers.contract import SPOKEN, PeerIdentity, TransportLimits, Versions
 from dqlite_py.peers.transport import PeerTransport
-from dqlite_py.raft import ConfState, RawNode, Snapshot
+from dqlite_py.raft import RawNode, Snapshot
 from dqlite_py.records import dataclass
-from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.applier import Applier, StateChanges
+from dqlite_py.replica.applier import Applier
 from dqlite_py.replica.catalog import (
     PRIMARY,
-    Catalog,
-    CatalogHistory,
     DatabaseRecord,
-    StampState,
-    Version,
 )
 from dqlite_py.replica.catch_up import CatchUps
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.cluster_time import ClusterTime, Reading
-from dqlite_py.replica.contract import Machine, Member, RoutedMachine
-from dqlite_py.replica.databases import DatabaseSeams, DatabaseSet, check_base
+from dqlite_py.replica.contract import Machine, RoutedMachine
+from dqlite_py.replica.counters import ReplicaCounters
+from dqlite_py.replica.databases import DatabaseSeams
 from dqlite_py.replica.distances import Distances
-from dqlite_py.replica.driver import Driver, LogView, core_config
+from dqlite_py.replica.driver import Driver
 from dqlite_py.replica.export import Exporter
-from dqlite_py.replica.figures import ReplicaCounters
 from dqlite_py.replica.healing import CopiesForMembers, Healer
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.membership import Membership
 from dqlite_py.replica.owned_tasks import FileWorker, OwnedTasks
 from dqlite_py.replica.page_checks import PageChecks
+from dqlite_py.replica.peer_port import PeerPort
+from dqlite_py.replica.raft_setup import LogView, core_config
 from dqlite_py.replica.reachability import Absences, Neighbours
 from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
-from dqlite_py.replica.routing import PeerPort, Router
-from dqlite_py.replica.snapshots import Installer, SnapshotSink, SnapshotSource
+from dqlite_py.replica.routing import Router
+from dqlite_py.replica.snapshot_receiver import Installer, SnapshotSink
+from dqlite_py.replica.snapshots import SnapshotSource
 from dqlite_py.replica.space import SpaceReport
 from dqlite_py.replica.space_ledger import SpaceLedger
 from dqlite_py.replica.space_monitor import SpaceMonitor
 from dqlite_py.replica.stamps import Stamper
-from dqlite_py.replica.unfinished import parts_record
+from dqlite_py.replica.startup import Started, start
+from dqlite_py.replica.state_changes import StateChanges
 from dqlite_py.seams import Clock, Disk, Network, Random, Worker, Workers
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 
@@ -190,11 +184,11 @@ class Parts:
         self.applier.connect(self.driver, self.leadership, self.checkpointer)
         self.changes.connect(
             self.leadership,
-            self.checkpointer,
             self.membership,
             self.peers,
-            self.snapshots,
-            self.sink,
+            on_dropped=self.checkpointer.dropped,
+            snapshot_floor=lambda: self.snapshots.floor,
+            discard_snapshot=self.sink.forget,
         )
         self.peers.connect(self.transport, self.router, self.sink, self.changes.removed_here.set)
         self.peers.members_changed()
@@ -479,125 +473,3 @@ class Parts:
             self.settings.limits,
             self.counters,
         )
-
-
-@dataclass(frozen=True, slots=True)
-class Started:
-    """What was found on disk."""
-
-    manifest: Manifest
-    storage: RaftStorage
-    databases: DatabaseSet
-    history: CatalogHistory
-    commit: int
-
-
-async def start(
-    datadir: DataDir,
-    disk: Disk,
-    seams: DatabaseSeams,
-    log_worker: Worker,
-    files: Worker,
-    limits: ReplicaLimits,
-    storage_limits: StorageLimits,
-) -> Started:
-    """Open everything in the replaying state; no SQL has run when this returns.
-
-    Raises StartRefused, CorruptFile, NewerFormat or DiskFailed, having changed nothing but what
-    a crash left half done (rule 12).
-    """
-    manifest = await files.run(lambda: manifests.load(disk, datadir.path))
-    if manifest is None:
-        raise StartRefused(
-            reason=f"{datadir.path} has an identity but no manifest: it is damaged; restore it "
-            "or remove it and join again"
-        )
-    found = manifest
-    catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
-    storage = await log_worker.run(
-        lambda: RaftStorage.open(disk, datadir.raft_path, found, storage_limits, create=False)
-    )
-    databases = DatabaseSet(seams, datadir, files, limits, storage.reserve)
-    databases.generation = manifest.generation
-    await files.run(lambda: _keep_names(seams, datadir, found.generation))
-    await files.run(lambda: _remove_leftovers(seams, datadir, found.generation))
-    await files.run(lambda: _remove_dropped(seams, datadir, found, catalog))
-    commit = storage.initial_state()[0].commit
-    servers = sum(not member.is_witness for member in catalog.members)
-    for record in catalog.databases:
-        hosted = await databases.open_existing(record, has_company=servers > 1)
-        await databases.take_received(hosted, manifest.index)
-        check_base(datadir, record.name, hosted.base, commit)
-    history = CatalogHistory(Version(manifest.index, manifest.conf_state, catalog))
-    return Started(manifest, storage, databases, history, commit)
-
-
-# A new cluster's log starts after an imaginary first entry that made the first member a voter;
-# whoever joins later is behind it and therefore gets a snapshot, which tells it the members.
-_BOOTSTRAP_INDEX = 1
-_BOOTSTRAP_TERM = 1
-
-
-def bootstrap_manifest(cluster_id: int, first: Member) -> Manifest:
-    """Return the start of a new cluster's log: one voter, no database yet."""
-    catalog = Catalog(cluster_id=cluster_id, members=(first,), stamps=StampState())
-    conf_state = ConfState(voters=(first.id,))
-    return Manifest(
-        generation=1,
-        index=_BOOTSTRAP_INDEX,
-        term=_BOOTSTRAP_TERM,
-        conf_state=conf_state,
-        payload=catalogs.encode(catalog),
-    )
-
-
-def joining_manifest(cluster_id: int, members: tuple[Member, ...]) -> Manifest:
-    """Return the start of a joiner's log: nothing but the addresses of the others."""
-    catalog = Catalog(cluster_id=cluster_id, members=members)
-    return Manifest(
-        generation=1, index=0, term=0, conf_state=ConfState(), payload=catalogs.encode(catalog)
-    )
-
-
-def _keep_names(seams: DatabaseSeams, datadir: DataDir, generation: int) -> None:
-    """Make durable what is named here: the last server may have been killed before it did.
-
-    Else a power cut brings an older manifest or base back, for which nothing is kept any more.
-    """
-    for disk in dict.fromkeys((seams.disk, seams.file_disk)):
-        for folder in (datadir.path, datadir.generation_path(generation)):
-            if disk.exists(folder):
-                disk.sync_dir(folder)
-
-
-def _remove_leftovers(seams: DatabaseSeams, datadir: DataDir, generation: int) -> None:
-    """Drop copies, and generations that were never switched to or no longer are in force."""
-    root = datadir.databases_path
-    for disk in (seams.disk, seams.file_disk):
-        for folder in (EXPORT_DIRECTORY, STAGING_DIRECTORY, REPAIR_DIRECTORY, TEMPORARY_DIRECTORY):
-            copies = f"{datadir.path}/{folder}"
-            if disk.exists(copies):
-                disk.rmtree(copies)
-        if not disk.exists(root):
-            continue
-        for name in disk.listdir(root):
-            if name != str(generation):
-                disk.rmtree(f"{root}/{name}")
-
-
-def _remove_dropped(
-    seams: DatabaseSeams, datadir: DataDir, manifest: Manifest, catalog: Catalog
-) -> None:
-    """Delete the files of databases that were dropped before the log's start."""
-    directory = datadir.generation_path(manifest.generation)
-    records = catalog.databases
-    kept = {one.file_name for each in records for one in (each, parts_record(each))}
-    for disk in (seams.disk, seams.file_disk):
-        if not disk.exists(directory):
-            continue
-        for name in disk.listdir(directory):
-            # A name may hold dots and numbers of its own; only the last ending is not part of it.
-            file_name = name.removesuffix(".tmp").rpartition(".")[0]
-            created = file_name.rpartition("-")[2]
-            if file_name not in kept and created.isdecimal() and int(created) <= manifest.index:
-                disk.unlink(f"{directory}/{name}")

@@ -18,16 +18,16 @@ from functools import partial
 
 from dqlite_py.errors import CopyRefused, CorruptFile, DiskFull, ReadersBusy
 from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.replica.applier import StateChanges
+from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
-from dqlite_py.replica.figures import ReplicaCounters
 from dqlite_py.replica.full_disk import SPACE_RETRY_S, when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.read_index import AppliedIndex
+from dqlite_py.replica.state_changes import StateChanges
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import CheckpointResult
 

@@ -7,15 +7,17 @@ every member when an entry has been applied.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from dqlite_py.errors import CorruptFile
+from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.records import dataclass
 
 if TYPE_CHECKING:
     from dqlite_py.peers.contract import CallAnswer
-    from dqlite_py.replica.directory import Directory
-    from dqlite_py.replica.export import DatabaseCopy
+
 
 T = TypeVar("T")
 
@@ -209,6 +211,34 @@ class DatabaseStatus:
     newest_frames: int  # index of the newest committed entry that changed it
 
 
+@dataclass(frozen=True, slots=True)
+class DatabaseCopy:
+    """A file that no write reaches any more. Whoever asked for it closes it, whatever happens."""
+
+    index: int  # everything up to it in the log is in the copy, and nothing else
+    size_bytes: int
+    sha256: bytes
+    read: Callable[[int], Awaitable[bytes]]  # a piece that begins at an offset
+    close: Callable[[], None]  # deletes the file, in the background
+    last_frames: int = 0  # the newest entry whose pages are in it
+
+    async def chunks(self) -> AsyncIterator[bytes]:
+        """Yield the bytes in order, ``CHUNK_BYTES`` at a time.
+
+        Raises DiskFailed, or CorruptFile in place of the last chunk if the copy was damaged.
+        """
+        offset, digest = 0, sha256()
+        while offset < self.size_bytes:
+            data = await self.read(offset)
+            if not data:
+                raise CorruptFile(path=EXPORT_DIRECTORY, detail=f"the copy ends at {offset}")
+            offset += len(data)
+            digest.update(data)
+            if offset >= self.size_bytes and digest.digest() != self.sha256:
+                raise CorruptFile(path=EXPORT_DIRECTORY, detail="the copy has a wrong SHA-256")
+            yield data
+
+
 class LeadershipListener(Protocol):
     """Told on the event loop when this member may start or must stop leader-only work."""
 
@@ -270,10 +300,6 @@ class ReplicaPort(Protocol):
     @property
     def db_size_bytes(self) -> int:
         """The primary database's size here in bytes, free pages included; 0 until it is open."""
-
-    @property
-    def databases(self) -> Directory:
-        """The databases beside the primary."""
 
     def status(self) -> Status:
         """Return the current status."""

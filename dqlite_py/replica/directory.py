@@ -32,10 +32,10 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import RawNode
 from dqlite_py.replica import entries
 from dqlite_py.replica.catalog import PRIMARY
-from dqlite_py.replica.contract import DatabaseStatus, Machine, Session
+from dqlite_py.replica.contract import DatabaseCopy, DatabaseStatus, Machine, Session
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
-from dqlite_py.replica.export import DatabaseCopy, Exporter, Spool
+from dqlite_py.replica.export import Exporter
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.limits import ReplicaLimits
@@ -44,6 +44,7 @@ from dqlite_py.replica.pipeline import Pipeline
 from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.routing import Router
 from dqlite_py.replica.scratch import Scratch
+from dqlite_py.replica.spool import Spool
 from dqlite_py.replica.write_turns import Transaction
 from dqlite_py.seams import Workers
 from dqlite_py.sqlite.readers import Stop, Streamed

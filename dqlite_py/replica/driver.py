@@ -10,12 +10,10 @@ during an fdatasync share the next one.
 from __future__ import annotations
 
 import asyncio
-import math
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from dqlite_py.errors import DataOutOfStep, DiskFull, ServerStopped
 from dqlite_py.journal.log_writer import AppendBatch, WriteResult
@@ -24,11 +22,6 @@ from dqlite_py.raft import (
     LOCAL_APPEND_THREAD,
     LOCAL_APPLY_THREAD,
     CommittedElsewhere,
-    ConfChange,
-    ConfChangeKind,
-    Config,
-    ConfState,
-    Entry,
     EntryKind,
     HardState,
     Message,
@@ -39,60 +32,27 @@ from dqlite_py.raft import (
     RawNode,
     Ready,
     Role,
-    Snapshot,
-    decode_conf_change,
+)
+from dqlite_py.replica.commit_pacing import ApplyPace, CommitNews
+from dqlite_py.replica.driver_ports import (
+    Applies,
+    FollowsRole,
+    InstallsSnapshots,
+    SendsSnapshots,
+    TakesReads,
 )
 from dqlite_py.replica.full_disk import SPACE_RETRY_S, when_space_allows
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.log_pace import LogPace
+from dqlite_py.replica.member_changes import change_members, may_remove, removals_in_log
 from dqlite_py.replica.read_index import AppliedIndex
-from dqlite_py.seams import Clock, Random, Worker
+from dqlite_py.seams import Clock, Worker
 
 if TYPE_CHECKING:
     from dqlite_py.peers.transport import PeerTransport
     from dqlite_py.replica.hosted import HostedDatabase
     from dqlite_py.replica.owned_tasks import OwnedTasks
     from dqlite_py.replica.stamps import Stamper
-
-
-class Applies(Protocol):
-    """Is given what is committed; an `Applier`, or a witness."""
-
-    executed: deque[tuple[int, int, HostedDatabase]]
-
-    def committed(self, term: int, index: int) -> bool:
-        """See ``Applier.committed``."""
-
-    def submit(self, message: Message) -> None:
-        """Apply the entries of ``message``, then tell the core."""
-
-
-class FollowsRole(Protocol):
-    """Is told that role, term or leader may have moved."""
-
-    def check(self) -> None:
-        """Look at the core."""
-
-
-class TakesReads(Protocol):
-    """Is told of confirmed reads."""
-
-    def confirmed(self, context: bytes, index: int) -> None:
-        """The round of ``context`` may read what is applied at ``index``."""
-
-
-class SendsSnapshots(Protocol):
-    """Is given the snapshots that the core wants sent."""
-
-    def send(self, message: Message) -> None:
-        """Send what belongs to the snapshot, then ``message``."""
-
-
-class InstallsSnapshots(Protocol):
-    """Is given received snapshots."""
-
-    async def install(self, message: Message) -> None:
-        """Put the snapshot in the place of everything; durable on return."""
 
 
 _HEARTBEAT: Final = MessageKind.HEARTBEAT
@@ -589,179 +549,6 @@ class Driver:
 
 def _lacks_space(done: asyncio.Future[WriteResult]) -> bool:
     return not done.cancelled() and isinstance(done.exception(), DiskFull)
-
-
-class CommitNews:
-    """Decides when followers hear of a commit index that no entry has told them.
-
-    Every append tells it, so while commands follow one another the next entry brings the news, and
-    messages of its own would cost as much again as the entry itself. Followers then apply up to
-    ``delay_s`` later; nobody is answered later, because answers rest on the leader's commit index.
-    A command that came alone is told of at once: nothing may follow it.
-    """
-
-    def __init__(self, tell: Callable[[], None], delay_s: float) -> None:
-        """``tell`` sends what there is to tell then."""
-        self._tell = tell
-        self._delay_s = delay_s
-        self._last_s = -math.inf  # when there was news before
-        self._due_s: float | None = None
-        self._timer: asyncio.TimerHandle | None = None
-
-    def untold(self) -> None:
-        """There is a commit index that not every follower has been told."""
-        if self._due_s is not None:
-            return
-        loop = asyncio.get_running_loop()
-        now_s = loop.time()
-        before_s, self._last_s = self._last_s, now_s
-        if now_s - before_s > self._delay_s:
-            self._tell()
-            return
-        self._due_s = now_s + self._delay_s
-        if self._timer is None:
-            self._timer = loop.call_at(self._due_s, self._fire)
-
-    def told(self) -> None:
-        """An entry has brought the news, or ``tell`` was called."""
-        self._due_s = None
-
-    def stop(self) -> None:
-        """Call ``tell`` no more."""
-        self._due_s = None
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _fire(self) -> None:
-        self._timer = None
-        loop = asyncio.get_running_loop()
-        # The very number that the timer was set to: one computed otherwise may differ by the last
-        # bit, and on a clock that stands still the timer would fire for ever.
-        if self._due_s is not None and loop.time() < self._due_s:
-            self._timer = loop.call_at(self._due_s, self._fire)
-        elif self._due_s is not None:
-            self._due_s = None
-            self._tell()
-
-
-class ApplyPace:
-    """Hands committed entries over, in order; a few at a time while more is coming.
-
-    Applying one small entry costs nearly as much as applying several. A leader whose commands
-    follow one another tells each commit index with the next entry, so what it commits waits for
-    company. Nobody waits for it meanwhile: who does makes the follower apply at once.
-    """
-
-    applier: Applies
-    """Is given what is to be applied, at most ``delay_s`` late."""
-
-    def __init__(self, applied: AppliedIndex, delay_s: float) -> None:
-        self._applied = applied
-        self._delay_s = delay_s
-        self._held: list[Message] = []
-        self._timer: asyncio.TimerHandle | None = None
-        applied.hurry = self.now
-
-    def hand_over(self, messages: Sequence[Message], *, more_comes: bool) -> None:
-        """Apply ``messages`` and what is held, now or, if ``more_comes``, when there is more."""
-        self._held += messages
-        if not more_comes or self._applied.awaited:
-            self.now()
-        elif self._held and self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(self._delay_s, self.now)
-
-    def now(self) -> None:
-        """Apply what is held."""
-        self.stop()
-        held, self._held = self._held, []
-        for message in held:
-            self.applier.submit(message)
-
-    def stop(self) -> None:
-        """Hold for ever what is held: there will be no later."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-
-def core_config(
-    member_id: int,
-    log: LogView,
-    random: Random,
-    limits: ReplicaLimits,
-    applied: int,
-    *,
-    stands_in: bool = False,
-) -> Config:
-    """Return the settings of a member's core; those of a witness ``stands_in``."""
-    return Config(
-        id=member_id,
-        storage=log,
-        random=random,
-        election_tick=limits.election_ticks,
-        heartbeat_tick=1,
-        applied=applied,
-        async_storage_writes=True,
-        max_size_per_message_bytes=limits.message_bytes_max,
-        max_probe_bytes=16 << 10,
-        max_committed_bytes_per_ready=limits.applying_bytes_max,
-        max_inflight_messages=limits.appends_in_flight,
-        max_inflight_bytes=8 << 20,
-        commit_told_when_asked=True,
-        check_quorum=True,
-        pre_vote=limits.pre_vote,
-        disable_proposal_forwarding=True,
-        step_down_on_removal=True,
-        stands_in=stands_in,
-    )
-
-
-class LogView:
-    """A raft.LogReader over RaftStorage whose snapshots come from the SnapshotSource."""
-
-    def __init__(self, storage: RaftStorage, snapshot: Callable[[int], Snapshot]) -> None:
-        self._snapshot = snapshot
-        self.initial_state: Callable[[], tuple[HardState, ConfState]] = storage.initial_state
-        self.entries: Callable[[int, int, int], Sequence[Entry]] = storage.entries
-        self.term: Callable[[int], int] = storage.term
-        self.first_index: Callable[[], int] = storage.first_index
-        self.last_index: Callable[[], int] = storage.last_index
-
-    def snapshot(self, to: int) -> Snapshot:
-        """Return a snapshot for a member; raises SnapshotTemporarilyUnavailable meanwhile."""
-        return self._snapshot(to)
-
-
-_SCAN_BYTES: Final = 4 << 20
-
-
-def change_members(applies: Sequence[Message]) -> bool:
-    """Tell whether committed entries hold a change of members."""
-    for message in applies:
-        for entry in message.entries:
-            if entry.kind is not EntryKind.NORMAL:
-                return True
-    return False
-
-
-def may_remove(entry: Entry) -> bool:
-    """Whether a member may leave by this entry; an empty change ends a joint configuration."""
-    if entry.kind is EntryKind.NORMAL:
-        return False
-    change = decode_conf_change(entry)
-    return not isinstance(change, ConfChange) or change.kind is ConfChangeKind.REMOVE_NODE
-
-
-def removals_in_log(storage: RaftStorage, commit: int) -> list[int]:
-    """Return the indexes of removals behind the commit index."""
-    first, end = max(commit + 1, storage.first_index()), storage.last_index() + 1
-    found = []
-    while first < end:
-        entries = storage.entries(first, end, _SCAN_BYTES)
-        found += [entry.index for entry in entries if may_remove(entry)]
-        first = entries[-1].index + 1
-    return found
 
 
 def explained(member_id: int, error: OwnLogLost | CommittedElsewhere) -> DataOutOfStep:

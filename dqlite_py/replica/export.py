@@ -12,12 +12,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final, TypeVar
 
-from dqlite_py.crc32 import crc32
 from dqlite_py.errors import (
     CopyRefused,
     CorruptFile,
@@ -29,102 +28,20 @@ from dqlite_py.errors import (
     RequestTimeout,
     TooManyRequests,
 )
-from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.loop.tenants import TENANT, FairQuota, Tenant
 from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import CatalogHistory, DatabaseRecord
 from dqlite_py.replica.checkpoints import Checkpointer
+from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.databases import DatabaseSet
+from dqlite_py.replica.file_copy import failure, keep_pace
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.space import NO_ROOM, require_room
-from dqlite_py.seams import Disk, DiskFile, Worker
+from dqlite_py.replica.spool import Spool
+from dqlite_py.seams import Disk, Worker
 
 Copy = TypeVar("Copy")
-
-
-class Spool:
-    """A file for an answer that is too long for memory; whoever has it closes it.
-
-    So a read ends as soon as SQLite has found everything, however slow the client, and keeps
-    nobody's pages in the WAL. The file exists once something has been written. It is opened for
-    each piece: a query may still run when its client has gone, and must not write to a descriptor
-    that is another file's by then.
-    """
-
-    def __init__(
-        self,
-        disk: Disk,
-        path: str,
-        files: Worker,
-        spawn: Callable[[Coroutine[Any, Any, None]], None],
-    ) -> None:
-        """``files`` runs what clients read; ``spawn`` runs what outlives a call."""
-        self._disk = disk
-        self._path = path
-        self._files = files
-        self._spawn = spawn
-        self._size_bytes = 0
-        self._checksums: dict[int, int] = {}  # of the pieces, by offset
-        self._exists = self._closed = False
-
-    # --- whoever reads the database, on its thread ------------------------------------------
-    def restart(self) -> None:
-        """(reader) Begin anew."""
-        self._size_bytes = 0
-        self._checksums.clear()
-
-    def append(self, data: bytes) -> None:
-        """(reader) Add a piece. Raises CopyRefused when the disk has no room."""
-        try:
-            directory = self._path.rpartition("/")[0]
-            if not self._exists:
-                self._disk.mkdir(directory)
-            require_room(self._disk, directory, len(data))
-            file = self._disk.open(self._path, create=not self._exists)
-            self._exists = True
-            try:
-                file.pwrite(data, self._size_bytes)
-            finally:
-                file.close()
-        except OSError as error:
-            if self._closed:
-                raise ReadInterrupted from error
-            if error.errno in NO_ROOM:
-                raise CopyRefused from error
-            raise DiskFailed(path=self._path, detail=str(error)) from error
-        self._checksums[self._size_bytes] = crc32(data)
-        self._size_bytes += len(data)
-
-    # --- whoever answers, on the event loop -------------------------------------------------
-    async def read(self, offset: int, length: int) -> bytes:
-        """(loop) Return a piece that was appended. Raises CorruptFile if it is damaged."""
-        expected = self._checksums[offset]
-
-        def job() -> tuple[bytes, int]:
-            file = self._disk.open(self._path)
-            try:
-                data = file.pread(length, offset)
-            finally:
-                file.close()
-            return data, crc32(data)
-
-        data, checksum = await self._files.run(job)
-        if len(data) != length:
-            raise CorruptFile(path=self._path, detail=f"the answer ends before {offset + length}")
-        if checksum != expected:
-            raise CorruptFile(path=self._path, detail=f"the rows at {offset} have a wrong checksum")
-        return data
-
-    def close(self) -> None:
-        """(loop) Delete it, in the background."""
-        self._closed = True
-        if self._exists:
-            self._spawn(self._remove())
-
-    async def _remove(self) -> None:
-        with suppress(DiskFull):  # the next start deletes it
-            await self._files.run(lambda: self._disk.unlink(self._path))
 
 
 # In the data directory; what a crash leaves there goes at the next start.
@@ -134,43 +51,6 @@ MAX_TENANT_COPIES = 4  # for all tenants together; one tenant gets half of them
 _RETRY_S: Final = 0.05
 CHUNK_BYTES = 256 << 10  # the event loop is held up by each
 REPLACED_S: Final = 120.0  # for a damaged file: a gigabyte takes some of it
-# Of a file, made durable before it goes on: the log's own fsync may have to wait for all that the
-# system has not written yet, a second for a gigabyte and a tenth of that for this much.
-PACE_BYTES: Final = 2 << 20
-
-
-def keep_pace(file: DiskFile, size_bytes: int, added_bytes: int) -> None:
-    """Make a growing file durable each time that ``PACE_BYTES`` more are in it."""
-    if size_bytes // PACE_BYTES != (size_bytes - added_bytes) // PACE_BYTES:
-        file.fdatasync()
-
-
-@dataclass(frozen=True, slots=True)
-class DatabaseCopy:
-    """A file that no write reaches any more. Whoever asked for it closes it, whatever happens."""
-
-    index: int  # everything up to it in the log is in the copy, and nothing else
-    size_bytes: int
-    sha256: bytes
-    read: Callable[[int], Awaitable[bytes]]  # a piece that begins at an offset
-    close: Callable[[], None]  # deletes the file, in the background
-    last_frames: int = 0  # the newest entry whose pages are in it
-
-    async def chunks(self) -> AsyncIterator[bytes]:
-        """Yield the bytes in order, ``CHUNK_BYTES`` at a time.
-
-        Raises DiskFailed, or CorruptFile in place of the last chunk if the copy was damaged.
-        """
-        offset, digest = 0, sha256()
-        while offset < self.size_bytes:
-            data = await self.read(offset)
-            if not data:
-                raise CorruptFile(path=EXPORT_DIRECTORY, detail=f"the copy ends at {offset}")
-            offset += len(data)
-            digest.update(data)
-            if offset >= self.size_bytes and digest.digest() != self.sha256:
-                raise CorruptFile(path=EXPORT_DIRECTORY, detail="the copy has a wrong SHA-256")
-            yield data
 
 
 @dataclass(frozen=True, slots=True)
@@ -438,10 +318,3 @@ class Exporter:
         except OSError as error:
             if error.errno not in NO_ROOM:  # otherwise the next start deletes it
                 raise DiskFailed(path=path, detail=str(error)) from error
-
-
-def failure(path: str, error: OSError) -> CopyRefused | DiskFailed:
-    """Return what an error of the disk means for a copy: without room there is none, no more."""
-    if error.errno in NO_ROOM:
-        return CopyRefused()
-    return DiskFailed(path=path, detail=str(error))

@@ -37,12 +37,14 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.records import dataclass
-from dqlite_py.replica.applier import Applier, StateChanges
+from dqlite_py.replica.applier import Applier
 from dqlite_py.replica.checkpoints import Checkpointer
+from dqlite_py.replica.contract import DatabaseCopy
+from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
-from dqlite_py.replica.export import DatabaseCopy, Exporter, failure, keep_pace
-from dqlite_py.replica.figures import ReplicaCounters
+from dqlite_py.replica.export import Exporter
+from dqlite_py.replica.file_copy import failure, keep_pace
 from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
@@ -50,6 +52,7 @@ from dqlite_py.replica.membership import Membership
 from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.space import require_room
+from dqlite_py.replica.state_changes import StateChanges
 from dqlite_py.seams import Clock, Disk, Worker
 from dqlite_py.vfs.sums import ImageSums
 

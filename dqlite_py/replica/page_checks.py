@@ -16,13 +16,13 @@ from dqlite_py.errors import (
     RequestTimeout,
     StatementFailed,
 )
-from dqlite_py.replica.applier import StateChanges
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.contract import Session
+from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.databases import DatabaseSet
-from dqlite_py.replica.figures import ReplicaCounters
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.state_changes import StateChanges
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import READ_BYTES_MAX
 

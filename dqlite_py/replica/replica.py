@@ -19,23 +19,21 @@ from dqlite_py.peers.contract import Visits
 from dqlite_py.raft import Entry
 from dqlite_py.records import dataclass
 from dqlite_py.replica import own_pages
+from dqlite_py.replica.addresses import OwnAddresses, Whereabouts
 from dqlite_py.replica.assembly import Parts
 from dqlite_py.replica.catalog import Catalog, pack_member, unpack_member
 from dqlite_py.replica.cluster_time import Reading
-from dqlite_py.replica.contract import LeadershipListener, Member, Session, Status
+from dqlite_py.replica.contract import DatabaseCopy, LeadershipListener, Member, Session, Status
 from dqlite_py.replica.directory import Directory
-from dqlite_py.replica.export import ClusterCopy, DatabaseCopy
+from dqlite_py.replica.export import ClusterCopy
 from dqlite_py.replica.figures import Figures
+from dqlite_py.replica.handoffs import FullLeader, StandingDisk, UnansweredLeader
 from dqlite_py.replica.hosted import HostedDatabase
-from dqlite_py.replica.reachability import (
-    OwnAddresses,
-    UnansweredLeader,
-    Wait,
-    Whereabouts,
-)
+from dqlite_py.replica.log_preallocator import NextSegment
+from dqlite_py.replica.reachability import Wait
 from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.space import REPORT_CALL, SpaceReport
-from dqlite_py.replica.ticks import FullLeader, NextSegment, StandingDisk, Ticks
+from dqlite_py.replica.ticks import Ticks
 from dqlite_py.replica.write_budget import cost_of, refusal_for
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 

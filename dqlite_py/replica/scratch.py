@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from dqlite_py.crc32 import crc32
 from dqlite_py.errors import ServerStopped, disk_failure
-from dqlite_py.replica.export import keep_pace
+from dqlite_py.replica.file_copy import keep_pace
 from dqlite_py.replica.space import NO_ROOM, require_room
 from dqlite_py.seams import Disk, DiskFile, Worker
 

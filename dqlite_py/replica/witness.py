@@ -36,18 +36,21 @@ from dqlite_py.raft import (
 )
 from dqlite_py.records import dataclass
 from dqlite_py.replica import catalog as catalogs
+from dqlite_py.replica.addresses import OwnAddresses, Whereabouts
 from dqlite_py.replica.catalog import CatalogHistory, Version
 from dqlite_py.replica.distances import Distances
-from dqlite_py.replica.driver import Driver, LogView, core_config
+from dqlite_py.replica.driver import Driver
 from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.membership import LACKS, UNKNOWN, apply_change, decode_context
+from dqlite_py.replica.log_preallocator import NextSegment
+from dqlite_py.replica.member_changes import LACKS, UNKNOWN, apply_change, decode_context
 from dqlite_py.replica.owned_tasks import FileWorker, OwnedTasks
-from dqlite_py.replica.reachability import Absences, Neighbours, OwnAddresses, Whereabouts
+from dqlite_py.replica.peer_port import PeerPort
+from dqlite_py.replica.raft_setup import LogView, core_config
+from dqlite_py.replica.reachability import Absences, Neighbours
 from dqlite_py.replica.read_index import AppliedIndex
-from dqlite_py.replica.routing import PeerPort
 from dqlite_py.replica.space import REPORT_CALL, SpaceReport
-from dqlite_py.replica.ticks import NextSegment, Ticks
+from dqlite_py.replica.ticks import Ticks
 from dqlite_py.seams import Clock, Disk, Network, Random, Worker, Workers
 
 if TYPE_CHECKING:

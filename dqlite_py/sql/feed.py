@@ -23,8 +23,9 @@ from dqlite_py.auth.state import Caller
 from dqlite_py.errors import NoLeader, RequestRefused, RequestTimeout, ServerStopped
 from dqlite_py.loop.tenants import charged_to
 from dqlite_py.records import dataclass
-from dqlite_py.replica.contract import ReplicaPort, Session
+from dqlite_py.replica.contract import Session
 from dqlite_py.replica.directory import Directory
+from dqlite_py.replica.replica import Replica
 from dqlite_py.sql.access import require_read
 from dqlite_py.sql.admission import Admission, Ticket, mark_connection
 from dqlite_py.sql.machine import SqlMachine
@@ -75,7 +76,7 @@ class Event:
 class Feeds:
     """The feeds of one member's clients. Event loop only."""
 
-    def __init__(self, replica: ReplicaPort, book: AuthBook, admission: Admission) -> None:
+    def __init__(self, replica: Replica, book: AuthBook, admission: Admission) -> None:
         self.admission = admission
         self.replica = replica
         self.book = book

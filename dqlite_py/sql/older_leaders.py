@@ -15,7 +15,8 @@ from typing import Final
 
 from dqlite_py.errors import PeerFailed
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.contract import ReplicaPort, Session
+from dqlite_py.replica.contract import Session
+from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import values
 from dqlite_py.sql.machine import refusal
 from dqlite_py.sqlite.connection_state import SWITCHES
@@ -67,7 +68,7 @@ class OlderLeader:
 
 
 async def call_as_connection(
-    replica: ReplicaPort,
+    replica: Replica,
     method: str,
     payload: bytes,
     timeout_s: float,

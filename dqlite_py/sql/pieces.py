@@ -25,7 +25,7 @@ from dqlite_py.errors import NotCapable, ReadInterrupted, ReadOvertaken
 from dqlite_py.loop.tenants import charged_to
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.directory import Flow
-from dqlite_py.replica.export import Spool
+from dqlite_py.replica.spool import Spool
 from dqlite_py.sql import values
 from dqlite_py.sql.admission import Admission, Ticket
 from dqlite_py.sql.limits import Work

@@ -33,7 +33,8 @@ from dqlite_py.errors import (
 )
 from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.contract import ReplicaPort, Session
+from dqlite_py.replica.contract import Session
+from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.scratch import Scratch
 from dqlite_py.replica.write_turns import Transaction
 from dqlite_py.sql import keys, values
@@ -104,7 +105,7 @@ class Restores:
 
     def __init__(
         self,
-        replica: ReplicaPort,
+        replica: Replica,
         book: AuthBook,
         limits: SqlLimits,
         waiting: Looking,
@@ -293,7 +294,7 @@ class Upload:
     """Forwards the requests of one restore to the leader. Event loop only."""
 
     def __init__(
-        self, replica: ReplicaPort, upload_id: bytes, timeout_s: float, commit_timeout_s: float
+        self, replica: Replica, upload_id: bytes, timeout_s: float, commit_timeout_s: float
     ) -> None:
         """A commit may take ``commit_timeout_s``, and longer for a large file."""
         self._replica = replica

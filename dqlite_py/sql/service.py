@@ -28,8 +28,8 @@ from dqlite_py.loop.answers import Answer
 from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.peers.contract import FeatureVersion
-from dqlite_py.replica.contract import ReplicaPort, Session
-from dqlite_py.replica.export import DatabaseCopy
+from dqlite_py.replica.contract import DatabaseCopy, Session
+from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import keys, reads, values
 from dqlite_py.sql.access import (
     Freshness,
@@ -83,7 +83,7 @@ class SqlService:
 
     def __init__(
         self,
-        replica: ReplicaPort,
+        replica: Replica,
         book: AuthBook,
         now_s: Callable[[], float],
         *,

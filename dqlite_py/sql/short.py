@@ -25,7 +25,7 @@ from dqlite_py.errors import DqliteError
 from dqlite_py.loop.answers import Answer
 from dqlite_py.loop.askers import ASKER, is_behind
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.contract import ReplicaPort
+from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import reads, values
 from dqlite_py.sql.limits import Work
 from dqlite_py.sqlite.statements import ANYBODYS, look
@@ -69,7 +69,7 @@ class ShortQueries:
     """Runs them, in a turn of the loop after that in which they were asked. Event loop only."""
 
     def __init__(
-        self, replica: ReplicaPort, now_s: Callable[[], float], is_open: Callable[[], bool]
+        self, replica: Replica, now_s: Callable[[], float], is_open: Callable[[], bool]
     ) -> None:
         """``is_open`` tells whether anybody may read."""
         self._replica = replica

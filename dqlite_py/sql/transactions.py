@@ -28,7 +28,8 @@ from dqlite_py.errors import (
 from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.records import dataclass
-from dqlite_py.replica.contract import ReplicaPort, Session
+from dqlite_py.replica.contract import Session
+from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.write_turns import Transaction
 from dqlite_py.sql import keys, values
 from dqlite_py.sql.access import (
@@ -148,7 +149,7 @@ class Transactions:
 
     def __init__(
         self,
-        replica: ReplicaPort,
+        replica: Replica,
         book: AuthBook,
         clients: Clients,
         limits: SqlLimits,
@@ -435,7 +436,7 @@ class Conversation:
 
     def __init__(
         self,
-        replica: ReplicaPort,
+        replica: Replica,
         clients: Clients,
         admission: Admission,
         *,

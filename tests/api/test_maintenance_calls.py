@@ -14,7 +14,7 @@ from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Call
 from dqlite_py.errors import NotRead, RequestTimeout
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.replica.export import DatabaseCopy
+from dqlite_py.replica.contract import DatabaseCopy
 from tests.api.test_grpc_calls import Served, refused, served
 from tests.kit.fake_replica import FakeReplica
 from tests.kit.loop import run_virtual

@@ -20,7 +20,7 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, HardState, encode_conf_change
 from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.membership import ChangeContext, encode_context
+from dqlite_py.replica.member_changes import ChangeContext, encode_context
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.sim_cluster import SMALL_STORAGE
 

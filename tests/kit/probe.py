@@ -10,9 +10,10 @@ from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.driver import Driver
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
+from dqlite_py.replica.peer_port import PeerPort
 from dqlite_py.replica.pipeline import Pipeline
-from dqlite_py.replica.routing import PeerPort
-from dqlite_py.replica.snapshots import SnapshotSink, SnapshotSource
+from dqlite_py.replica.snapshot_receiver import SnapshotSink
+from dqlite_py.replica.snapshots import SnapshotSource
 
 
 class Probe:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import DataDir, Identity
 from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.replica.assembly import joining_manifest
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.startup import joining_manifest
 from tests.kit.sim_cluster import CLUSTER_ID, SMALL_STORAGE, SimCluster, SimReplica
 
 

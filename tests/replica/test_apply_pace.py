@@ -18,7 +18,8 @@ from dqlite_py.raft import (
     Ready,
     Role,
 )
-from dqlite_py.replica.driver import ApplyPace, Driver
+from dqlite_py.replica.commit_pacing import ApplyPace
+from dqlite_py.replica.driver import Driver
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.read_index import AppliedIndex
 from tests.kit.loop import run_virtual

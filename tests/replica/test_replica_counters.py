@@ -11,10 +11,10 @@ import pytest
 from dqlite_py.errors import RequestTimeout
 from dqlite_py.raft import Entry, EntryKind, Message, MessageKind, Role
 from dqlite_py.replica.applier import Applier
-from dqlite_py.replica.figures import ReplicaCounters
+from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
-from dqlite_py.replica.snapshots import Installer
+from dqlite_py.replica.snapshot_receiver import Installer
 from tests.kit.loop import SimClock, run_virtual
 
 

@@ -27,16 +27,16 @@ from dqlite_py.errors import (
 from dqlite_py.raft import ConfChange, ConfChangeKind, ProposalDropped
 from dqlite_py.replica.catalog import Catalog, decode, encode, pack_member, unpack_member
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.figures import ReplicaCounters
+from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.membership import (
+from dqlite_py.replica.member_changes import (
     ChangeContext,
-    Membership,
     apply_change,
     as_newcomer,
     check_add,
     check_remove,
 )
+from dqlite_py.replica.membership import Membership
 from tests.kit.loop import run_virtual
 
 

@@ -17,7 +17,7 @@ from dqlite_py.raft import Message
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.databases import write_file
 from dqlite_py.replica.entries import PartEntry, decode
-from dqlite_py.replica.snapshots import Incoming
+from dqlite_py.replica.snapshot_receiver import Incoming
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     LateWorker,

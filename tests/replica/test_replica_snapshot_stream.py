@@ -27,7 +27,7 @@ from dqlite_py.raft import ConfState
 from dqlite_py.replica import catalog, entries
 from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.figures import ReplicaCounters
+from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.snapshot_messages import (
     SnapshotChunk,
     SnapshotFile,
@@ -39,7 +39,7 @@ from dqlite_py.replica.snapshot_messages import (
     encode_head,
     encode_place,
 )
-from dqlite_py.replica.snapshots import SnapshotSink
+from dqlite_py.replica.snapshot_receiver import SnapshotSink
 from tests.kit.disk import SimulatedDisk
 
 IMAGES = {"etcd": Random(1).randbytes(300), "app": Random(2).randbytes(90)}

@@ -12,8 +12,8 @@ import pytest
 from dqlite_py.peers.contract import SPOKEN
 from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.peer_port import QUIET_S, STRANGERS_MAX, Strangers
 from dqlite_py.replica.reachability import Neighbours
-from dqlite_py.replica.routing import QUIET_S, STRANGERS_MAX, Strangers
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import isolate, leader_of, others_than, play, put
 

@@ -14,7 +14,7 @@ import pytest
 
 from dqlite_py.errors import BadLeaderTransferee, DqliteError, NotLeader, StartRefused
 from dqlite_py.journal import DataDir
-from dqlite_py.replica.assembly import joining_manifest
+from dqlite_py.replica.startup import joining_manifest
 from dqlite_py.replica.witness import TailLimits, WitnessCalls, open_log
 from tests.kit.disk import SimulatedDisk
 from tests.kit.loop import run_virtual

@@ -28,8 +28,9 @@ from dqlite_py.kv.compactor import Compactor
 from dqlite_py.kv.store import FIRST_REVISION
 from dqlite_py.lease.service import LeaseService, LeaseTables
 from dqlite_py.raft import Message, Role
-from dqlite_py.replica.assembly import ReplicaSettings, joining_manifest
+from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.startup import joining_manifest
 from dqlite_py.watch.history import History as StoredHistory
 from dqlite_py.watch.hub import WatchHub, WatchLimits
 from tests.kit.disk import PowerCut, SimulatedDisk

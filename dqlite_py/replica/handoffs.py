@@ -1,0 +1,184 @@
+"""Automatic leadership transfers away from a leader that is holding up the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from dqlite_py.errors import BadLeaderTransferee, NotLeader, RequestTimeout
+from dqlite_py.peers.contract import FeatureVersion
+from dqlite_py.raft import RawNode, Role
+from dqlite_py.replica.checkpoints import Checkpointer
+from dqlite_py.replica.databases import DatabaseSet
+from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.leadership import Leadership
+from dqlite_py.replica.membership import Membership
+from dqlite_py.replica.owned_tasks import OwnedTasks
+from dqlite_py.replica.reachability import PATIENCE_S, Neighbours
+from dqlite_py.replica.read_index import AppliedIndex
+from dqlite_py.replica.space import SpaceReport
+from dqlite_py.seams import Clock
+
+_ALL_FULL_PAUSE_S: Final = 60.0  # between handovers: a used-up quota shows in no report
+_STANDS_STILL_S: Final = 3.0  # less than a request waits for consensus
+
+
+class FullLeader:
+    """Hands the leadership over when this member's full disk holds up what others could do."""
+
+    def __init__(
+        self,
+        raw: RawNode,
+        driver: Driver,
+        checkpointer: Checkpointer,
+        databases: DatabaseSet,
+        membership: Membership,
+        reports: Callable[[], Mapping[int, SpaceReport]],
+        clock: Clock,
+        tasks: OwnedTasks,
+    ) -> None:
+        """``reports`` returns what is known of each member's free space."""
+        self._raw = raw
+        self._driver = driver
+        self._reports = reports
+        self._checkpointer = checkpointer
+        self._databases = databases
+        self._membership = membership
+        self._clock = clock
+        self._tasks = tasks
+        self._tried_s = -math.inf
+
+    def check(self) -> None:
+        """Hand over if that may help; to be called every tick."""
+        raw = self._raw
+        if raw.role is not Role.LEADER:
+            return
+        is_blocked = self._checkpointer.lacks_space and not self._databases.room.is_set()
+        cannot_log = self._driver.is_log_full and raw.stable_commit < raw.commit
+        cannot_apply = self._databases.waiting_for_space and raw.applied < raw.commit
+        if cannot_log or cannot_apply:
+            pause_s = _STANDS_STILL_S
+        elif is_blocked and not self._without_space().issuperset(self._membership.other_servers()):
+            pause_s = _ALL_FULL_PAUSE_S
+        else:
+            return
+        if self._clock.now_s() - self._tried_s >= pause_s:
+            self._tried_s = self._clock.now_s()
+            self._tasks.spawn(self._hand_over())
+
+    def _without_space(self) -> set[int]:
+        return {key for key, report in self._reports().items() if report.available_bytes <= 0}
+
+    async def _hand_over(self) -> None:
+        await self._membership.lead_elsewhere(0, avoid=self._without_space())
+
+
+class StandingDisk:
+    """Lets another member lead once everybody waits for this one's disk.
+
+    The others write without it for as long as the virtual WALs have room, which checkpoints make,
+    and until a change of members or databases comes: all that waits for this log. Until then
+    nothing is gained: clients of this member would wait for its disk under another leader.
+    """
+
+    def __init__(
+        self,
+        raw: RawNode,
+        applied: AppliedIndex,
+        room: asyncio.Event,
+        membership: Membership,
+        clock: Clock,
+        tasks: OwnedTasks,
+        warn: Callable[[str, dict[str, Any]], None],
+    ) -> None:
+        self._raw = raw
+        self._applied = applied
+        self._room = room
+        self._membership = membership
+        self._clock = clock
+        self._tasks = tasks
+        self._warn = warn
+        self._written = 0
+        self._since_s = 0.0
+
+    def check(self) -> None:
+        """Look whether the log grows if it should; to be called every tick."""
+        raw, now_s = self._raw, self._clock.now_s()
+        written = raw.stable_commit
+        is_behind = raw.role is Role.LEADER and written == self._written < raw.commit
+        if not is_behind or (self._room.is_set() and self._applied.index == raw.commit):
+            self._written, self._since_s = written, now_s
+        elif now_s - self._since_s >= _STANDS_STILL_S:
+            self._since_s = now_s  # whoever is asked may not be able to
+            self._warn("the disk of the leader stands still", {"log_ends": written})
+            self._tasks.spawn(self._lead_elsewhere())
+
+    async def _lead_elsewhere(self) -> None:
+        await self._membership.lead_elsewhere(0)
+
+
+class UnansweredLeader:
+    """Gives leadership away for a member that hears this one and can not answer it.
+
+    A member that can not be told where this one has moved dials it where it was listed. It would
+    learn the new place from the log, but it applies only what it has acknowledged. Under a leader
+    that it can answer it catches up.
+    """
+
+    def __init__(
+        self,
+        neighbours: Neighbours,
+        leadership: Leadership,
+        membership: Membership,
+        tasks: OwnedTasks,
+        clock: Clock,
+        report: Callable[[str, dict[str, Any]], None],
+    ) -> None:
+        self._neighbours = neighbours
+        self._leadership = leadership
+        self._membership = membership
+        self._tasks = tasks
+        self._clock = clock
+        self._report = report
+        self._since_s: dict[int, float] = {}
+        self._helped: set[int] = set()  # once each: another leader may have moved as well
+
+    def check(self) -> None:
+        """Look whether there is such a member; to be called every tick."""
+        deaf = self._unanswering() if self._leadership.serving else set()
+        now_s = self._clock.now_s()
+        self._since_s = {one: self._since_s.get(one, now_s) for one in deaf}
+        for member_id, since_s in self._since_s.items():
+            if now_s - since_s >= PATIENCE_S and member_id not in self._helped:
+                self._helped.add(member_id)
+                self._tasks.spawn(self._step_aside(member_id))
+                return
+
+    def _unanswering(self) -> set[int]:
+        transport = self._neighbours.transport
+        silent = transport.connected() - transport.inbound_members()
+        if not silent or self._neighbours.spoken_by_all() >= FeatureVersion.INTRODUCTIONS:
+            return set()
+        return set(silent)
+
+    async def _step_aside(self, member_id: int) -> None:
+        progress = self._neighbours.raw.progress
+        answering = self._neighbours.transport.inbound_members()
+        heirs = [
+            member.id
+            for member in self._neighbours.catalog.members
+            if not (member.is_learner or member.is_witness)
+            and member.id in answering
+            and member.id in progress
+        ]
+        if not heirs:
+            return
+        self._report(
+            "leadership is offered: a member of an older version can not answer this one",
+            {"peer": f"{member_id:x}"},
+        )
+        with suppress(NotLeader, BadLeaderTransferee, RequestTimeout):
+            await self._membership.hand_over(max(heirs, key=lambda heir: progress[heir].match))

@@ -1,0 +1,64 @@
+"""The configuration and the log reader with which a member creates its Raft core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.raft import (
+    Config,
+    ConfState,
+    Entry,
+    HardState,
+    Snapshot,
+)
+from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.seams import Random
+
+
+def core_config(
+    member_id: int,
+    log: LogView,
+    random: Random,
+    limits: ReplicaLimits,
+    applied: int,
+    *,
+    stands_in: bool = False,
+) -> Config:
+    """Return the settings of a member's core; those of a witness ``stands_in``."""
+    return Config(
+        id=member_id,
+        storage=log,
+        random=random,
+        election_tick=limits.election_ticks,
+        heartbeat_tick=1,
+        applied=applied,
+        async_storage_writes=True,
+        max_size_per_message_bytes=limits.message_bytes_max,
+        max_probe_bytes=16 << 10,
+        max_committed_bytes_per_ready=limits.applying_bytes_max,
+        max_inflight_messages=limits.appends_in_flight,
+        max_inflight_bytes=8 << 20,
+        commit_told_when_asked=True,
+        check_quorum=True,
+        pre_vote=limits.pre_vote,
+        disable_proposal_forwarding=True,
+        step_down_on_removal=True,
+        stands_in=stands_in,
+    )
+
+
+class LogView:
+    """A raft.LogReader over RaftStorage whose snapshots come from the SnapshotSource."""
+
+    def __init__(self, storage: RaftStorage, snapshot: Callable[[int], Snapshot]) -> None:
+        self._snapshot = snapshot
+        self.initial_state: Callable[[], tuple[HardState, ConfState]] = storage.initial_state
+        self.entries: Callable[[int, int, int], Sequence[Entry]] = storage.entries
+        self.term: Callable[[int], int] = storage.term
+        self.first_index: Callable[[], int] = storage.first_index
+        self.last_index: Callable[[], int] = storage.last_index
+
+    def snapshot(self, to: int) -> Snapshot:
+        """Return a snapshot for a member; raises SnapshotTemporarilyUnavailable meanwhile."""
+        return self._snapshot(to)

@@ -1,0 +1,102 @@
+"""A temporary file for a query result that is too large to hold in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any
+
+from dqlite_py.crc32 import crc32
+from dqlite_py.errors import (
+    CopyRefused,
+    CorruptFile,
+    DiskFailed,
+    DiskFull,
+    ReadInterrupted,
+)
+from dqlite_py.replica.space import NO_ROOM, require_room
+from dqlite_py.seams import Disk, Worker
+
+
+class Spool:
+    """A file for an answer that is too long for memory; whoever has it closes it.
+
+    So a read ends as soon as SQLite has found everything, however slow the client, and keeps
+    nobody's pages in the WAL. The file exists once something has been written. It is opened for
+    each piece: a query may still run when its client has gone, and must not write to a descriptor
+    that is another file's by then.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        path: str,
+        files: Worker,
+        spawn: Callable[[Coroutine[Any, Any, None]], None],
+    ) -> None:
+        """``files`` runs what clients read; ``spawn`` runs what outlives a call."""
+        self._disk = disk
+        self._path = path
+        self._files = files
+        self._spawn = spawn
+        self._size_bytes = 0
+        self._checksums: dict[int, int] = {}  # of the pieces, by offset
+        self._exists = self._closed = False
+
+    # --- whoever reads the database, on its thread ------------------------------------------
+    def restart(self) -> None:
+        """(reader) Begin anew."""
+        self._size_bytes = 0
+        self._checksums.clear()
+
+    def append(self, data: bytes) -> None:
+        """(reader) Add a piece. Raises CopyRefused when the disk has no room."""
+        try:
+            directory = self._path.rpartition("/")[0]
+            if not self._exists:
+                self._disk.mkdir(directory)
+            require_room(self._disk, directory, len(data))
+            file = self._disk.open(self._path, create=not self._exists)
+            self._exists = True
+            try:
+                file.pwrite(data, self._size_bytes)
+            finally:
+                file.close()
+        except OSError as error:
+            if self._closed:
+                raise ReadInterrupted from error
+            if error.errno in NO_ROOM:
+                raise CopyRefused from error
+            raise DiskFailed(path=self._path, detail=str(error)) from error
+        self._checksums[self._size_bytes] = crc32(data)
+        self._size_bytes += len(data)
+
+    # --- whoever answers, on the event loop -------------------------------------------------
+    async def read(self, offset: int, length: int) -> bytes:
+        """(loop) Return a piece that was appended. Raises CorruptFile if it is damaged."""
+        expected = self._checksums[offset]
+
+        def job() -> tuple[bytes, int]:
+            file = self._disk.open(self._path)
+            try:
+                data = file.pread(length, offset)
+            finally:
+                file.close()
+            return data, crc32(data)
+
+        data, checksum = await self._files.run(job)
+        if len(data) != length:
+            raise CorruptFile(path=self._path, detail=f"the answer ends before {offset + length}")
+        if checksum != expected:
+            raise CorruptFile(path=self._path, detail=f"the rows at {offset} have a wrong checksum")
+        return data
+
+    def close(self) -> None:
+        """(loop) Delete it, in the background."""
+        self._closed = True
+        if self._exists:
+            self._spawn(self._remove())
+
+    async def _remove(self) -> None:
+        with suppress(DiskFull):  # the next start deletes it
+            await self._files.run(lambda: self._disk.unlink(self._path))

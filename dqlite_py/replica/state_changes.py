@@ -1,0 +1,258 @@
+"""The effects of committed entries on databases and members, and trimming of the log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from dqlite_py.errors import CorruptFile, DiskFull, InvariantBroken
+from dqlite_py.journal import manifest as manifests
+from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.manifest import Manifest
+from dqlite_py.journal.raft_storage import Compaction, RaftStorage
+from dqlite_py.raft import (
+    ConfChange,
+    Entry,
+    RawNode,
+    decode_conf_change,
+)
+from dqlite_py.replica import catalog as catalogs
+from dqlite_py.replica.catalog import CatalogHistory, Version
+from dqlite_py.replica.databases import DatabaseSet, check_base
+from dqlite_py.replica.entries import (
+    CreateEntry,
+    DropEntry,
+    QuotaEntry,
+)
+from dqlite_py.replica.full_disk import when_space_allows
+from dqlite_py.replica.hosted import HostedDatabase
+from dqlite_py.replica.leadership import Leadership
+from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.member_changes import apply_change, decode_context
+from dqlite_py.replica.membership import Membership
+from dqlite_py.replica.peer_port import PeerPort
+from dqlite_py.replica.read_index import AppliedIndex
+from dqlite_py.seams import Worker
+
+RECORDED_BYTES_MAX: Final = 256 << 20  # of the log that are kept for whoever records it
+
+
+class StateChanges:
+    """Applies what entries say; keeps the catalogue's history; trims the log."""
+
+    def __init__(
+        self,
+        member_id: int,
+        raw: RawNode,
+        databases: DatabaseSet,
+        history: CatalogHistory,
+        applied: AppliedIndex,
+        storage: RaftStorage,
+        datadir: DataDir,
+        log_worker: Worker,
+        files: Worker,
+        limits: ReplicaLimits,
+        replay_target: int,
+    ) -> None:
+        """Until everything up to ``replay_target`` is in place no SQL runs (rule 2)."""
+        self._member_id = member_id
+        self._raw = raw
+        self._databases = databases
+        self._history = history
+        self._applied = applied
+        self._storage = storage
+        self._datadir = datadir
+        self._log_worker = log_worker
+        self._files = files
+        self._limits = limits
+        self._replay_target = replay_target
+        self._manifest_index = history.latest.index
+        self.replayed = False  # whether all that was durably committed at the start is in place
+        self._open_for_sql = asyncio.Event()
+        self.trims = 0
+        # Whoever records what is applied has it up to here, and wants the rest of the log.
+        self.recorded: int | None = None
+        self.unneeded_up_to = 0  # while disk space is short: no running member lacks these entries
+        self.removed_here = asyncio.Event()  # this member was removed from the cluster
+
+    def connect(
+        self,
+        leadership: Leadership,
+        membership: Membership,
+        peers: PeerPort,
+        *,
+        on_dropped: Callable[[HostedDatabase, int], None],
+        snapshot_floor: Callable[[], int | None],
+        discard_snapshot: Callable[[int], Awaitable[None]],
+    ) -> None:
+        """Set the components that react to changes. The callbacks lead to higher layers.
+
+        Args:
+            leadership: runs a pipeline for each open database.
+            membership: waits for the membership changes that it proposed.
+            peers: maintains the connections to the members.
+            on_dropped: closes a database that was dropped at the given index.
+            snapshot_floor: returns the index after which recipients of snapshots need the log.
+            discard_snapshot: deletes an incoming snapshot that the applied index has passed.
+        """
+        self._leadership = leadership
+        self._membership = membership
+        self._peers = peers
+        self._on_dropped = on_dropped
+        self._snapshot_floor = snapshot_floor
+        self._discard_snapshot = discard_snapshot
+
+    # --- databases --------------------------------------------------------------------------
+    async def create(self, index: int, entry: CreateEntry) -> None:
+        """A database comes into being."""
+        if self._databases.named(entry.name) is not None:
+            raise InvariantBroken(detail=f"entry {index} creates {entry.name} a second time")
+        hosted = await self._databases.create(index, entry)
+        if not self.replayed:
+            check_base(self._datadir, entry.name, hosted.base, self._replay_target)
+        catalog = self._history.latest.catalog.with_database(hosted.record)
+        self._history.push(index, conf_state=None, catalog=catalog)
+        if self.replayed:
+            await self.open(hosted)
+
+    def drop(self, index: int, entry: DropEntry) -> None:
+        """A database is no more; its files go later."""
+        hosted = self._databases.created_at(entry.database)
+        if hosted is None:
+            raise InvariantBroken(detail=f"entry {index} drops {entry.database}, which is no more")
+        self._databases.leave(hosted)
+        catalog = self._history.latest.catalog.without_database(entry.database)
+        self._history.push(index, conf_state=None, catalog=catalog)
+        self._leadership.dropped(hosted)
+        self._on_dropped(hosted, index)
+
+    def set_quota(self, index: int, entry: QuotaEntry) -> None:
+        """A database may have another size from now on."""
+        hosted = self._databases.created_at(entry.database)
+        if hosted is None:
+            raise InvariantBroken(detail=f"entry {index} is for {entry.database}, which is no more")
+        hosted.set_quota(entry.quota_bytes)
+        catalog = self._history.latest.catalog.with_quota(entry.database, entry.quota_bytes)
+        self._history.push(index, conf_state=None, catalog=catalog)
+
+    async def replay(self) -> None:
+        """Return once ``replayed``, with the databases open: a checkpoint is SQL too."""
+        await self._open_for_sql.wait()
+
+    async def check_replayed(self) -> None:
+        """Once everything durably committed is in place, SQL may run (rule 2)."""
+        if self.replayed or self._applied.index < self._replay_target:
+            return
+        self.replayed = True
+        for hosted in self._databases.hosted:
+            await self.open(hosted)
+        self._open_for_sql.set()
+
+    async def open(self, hosted: HostedDatabase, start_index: int = 0) -> None:
+        """Let SQL run in a database that is in place; see ``Leadership.host``."""
+        try:
+            await hosted.open_sql()
+            if hosted.machine.remembers:
+                hosted.db.read_now(hosted.machine.reloaded)
+        except CorruptFile as error:
+            if not self._databases.heals(error):
+                raise
+            return  # another file will be opened in its place
+        self._leadership.host(hosted, start_index)
+
+    # --- members ----------------------------------------------------------------------------
+    def conf_change(self, entry: Entry) -> None:
+        """A membership change is committed: tell the core, the catalogue, the transport."""
+        change = decode_conf_change(entry)
+        conf_state = self._raw.apply_conf_change(change, index=entry.index)
+        catalog = self._history.latest.catalog
+        request_id = b""
+        if isinstance(change, ConfChange):
+            context = decode_context(change.context)
+            request_id = context.request_id
+            catalog = apply_change(catalog, change, context)
+        if len(catalog.members) > len(self._history.latest.catalog.members):
+            self._leadership.stamper.member_added(entry.index)
+        learners = set(conf_state.learners) | set(conf_state.learners_next)
+        members = tuple(replace(m, is_learner=m.id in learners) for m in catalog.members)
+        catalog = replace(catalog, members=members)
+        self._history.push(entry.index, conf_state=conf_state, catalog=catalog)
+        self._peers.members_changed()
+        self._leadership.versions_changed()
+        if request_id:
+            self._membership.applied(request_id)
+        if self._member_id in catalog.removed:
+            self.removed_here.set()
+
+    def reset(self, version: Version) -> None:
+        """A snapshot replaced everything."""
+        self._history.reset(version)
+        self._leadership.stamper.reset(version)
+        self._manifest_index = version.index
+        self.replayed = True  # it may have come before the log was through
+        self._open_for_sql.set()
+        self._peers.members_changed()
+        primary = self._databases.primary
+        if primary is not None:
+            primary.db.read_now(primary.machine.reloaded)  # counters come from SQLite
+
+    # --- the log's start --------------------------------------------------------------------
+    async def trim(self, base: int) -> None:
+        """Drop entries that no database of this member needs, but a tail for slow followers.
+
+        ``base`` is durable in every database's base file. Ordering: the manifest first (rule 5).
+        One at a time, and never beside an installation: the checkpointer's lock is held. After
+        DiskFull the log has either start, and the call may be repeated.
+        """
+        await self._discard_snapshot(self._applied.index)
+        limits = self._limits
+        index = self._storage.tail_start(base, limits.catch_up_entries, limits.catch_up_bytes)
+        index = max(index, min(base, self.unneeded_up_to))
+        index = min(index, self._raw.applied)  # a leader applies its own before the core reads them
+        floor = self._snapshot_floor()
+        if floor is not None:
+            index = min(index, floor)
+        if self.recorded is not None:
+            oldest = self._storage.tail_start(base, base, RECORDED_BYTES_MAX)
+            index = min(index, max(self.recorded, oldest))
+        if index <= self._manifest_index:
+            return
+        version = self._history.at(index)
+        manifest = Manifest(
+            generation=self._databases.generation,
+            index=index,
+            term=self._storage.term(index),
+            conf_state=version.conf_state,
+            payload=catalogs.encode(self._leadership.stamper.recorded_in(version.catalog)),
+        )
+        before = self._manifest_index
+        self._manifest_index = index  # whoever asked may give up at any moment from here on
+        try:
+            await self.store_manifest(manifest)
+        except DiskFull:
+            self._manifest_index = before
+            raise
+        compacting = self._log_worker.run(lambda: self._storage.compact(manifest))
+        compacting.add_done_callback(self._compacted)
+        await asyncio.shield(compacting)
+        self._history.trim(index)
+        await self._databases.remove_emptied(index)
+        self.trims += 1
+
+    def _compacted(self, done: asyncio.Future[Compaction]) -> None:
+        if not done.cancelled() and done.exception() is None:
+            self._files.run(self._storage.publish_compact(done.result()))
+
+    async def store_manifest(self, manifest: Manifest) -> None:
+        """Replace the manifest, durably. Raises DiskFull."""
+        disk = self._storage.reserve.disk
+        await self._files.run(lambda: manifests.store(disk, self._datadir.path, manifest))
+
+    async def restart_log(self, manifest: Manifest) -> None:
+        """Begin the log anew behind ``manifest``, durably; wait for space if necessary."""
+        install = partial(self._storage.install, manifest)
+        result = await when_space_allows(lambda: self._log_worker.run(install))
+        self._files.run(self._storage.publish_install(result))
