@@ -24,8 +24,9 @@ from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.outbound import address_of
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.contract import Calls, Member
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.reachability import PATIENCE_S, Neighbours
-from dqlite_py.seams import Clock, Disk, Worker, replace_file
+from dqlite_py.seams import replace_file
 
 METHOD: Final = "peers.met"  # answers with [[member id, [peer URL, ...]], ...]
 
@@ -81,25 +82,14 @@ class OwnAddresses:
     """
 
     def __init__(
-        self,
-        urls: Sequence[str],
-        folder: str,
-        disk: Disk,
-        files: Worker,
-        neighbours: Neighbours,
-        router: Calls,
-        clock: Clock,
-        timeout_s: float,
+        self, env: ReplicaEnv, urls: Sequence[str], neighbours: Neighbours, router: Calls
     ) -> None:
         """``urls`` are those of this start, ``folder`` is the data directory."""
+        self._env = env
         self._urls = urls
-        self._path = f"{folder}/{PEER_URLS_FILE}"
-        self._disk = disk
-        self._files = files
+        self._path = f"{env.directory}/{PEER_URLS_FILE}"
         self._neighbours = neighbours
         self._router = router
-        self._clock = clock
-        self._timeout_s = timeout_s
         self._last: list[str] | None = None  # once it has been read
         self._unreached_since_s: float | None = None
 
@@ -112,7 +102,7 @@ class OwnAddresses:
         if not self._urls:
             return True
         if self._last is None:
-            self._last = await self._files.run(self._load)
+            self._last = await self._env.files.run(self._load)
         record = self._neighbours.catalog.member(self._neighbours.member_id)
         if record is not None and set(record.peer_urls) != set(self._urls):
             has_moved = self._has_moved(record)
@@ -125,7 +115,7 @@ class OwnAddresses:
                     return False
         if set(self._last) != set(self._urls):
             with suppress(DiskFull):  # the file is a hint, and the next start writes it
-                await self._files.run(self._store)
+                await self._env.files.run(self._store)
                 self._last = list(self._urls)
         return True
 
@@ -143,7 +133,7 @@ class OwnAddresses:
             return set(record.peer_urls) == set(DEFAULT_PEER_URLS)
         if reached_at := transport.reached_at():
             return not reached_at & {"", *map(address_of, record.peer_urls)}
-        now_s = self._clock.now_s()
+        now_s = self._env.clock.now_s()
         if not transport.connected():
             self._unreached_since_s = None
         elif self._unreached_since_s is None:
@@ -161,17 +151,17 @@ class OwnAddresses:
         transport, method = self._neighbours.transport, "member.update"
         request = msgpack.packb([member_id, list(self._urls), None, None])
         if self._neighbours.raw.leader_id:
-            await self._router.call_leader(method, request, self._timeout_s)
+            await self._router.call_leader(method, request, self._env.limits.request_timeout_s)
             return
         for other in sorted(transport.connected()):
             with suppress(NotLeader, PeerUnreachable):
-                await transport.call(other, method, request, self._timeout_s)
+                await transport.call(other, method, request, self._env.limits.request_timeout_s)
                 return
         raise NoLeader
 
     def _load(self) -> list[str]:
         try:
-            document: Any = json.loads(self._disk.read(self._path))
+            document: Any = json.loads(self._env.disk.read(self._path))
         except (FileNotFoundError, ValueError):  # a hint: without one the member list decides
             return []
         match document:
@@ -182,4 +172,4 @@ class OwnAddresses:
 
     def _store(self) -> None:
         document = {"format": FORMAT, "peer_urls": list(self._urls)}
-        replace_file(self._disk, self._path, json.dumps(document).encode() + b"\n")
+        replace_file(self._env.disk, self._path, json.dumps(document).encode() + b"\n")

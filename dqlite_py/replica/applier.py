@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
 from dqlite_py.errors import CorruptFile, InvariantBroken
 from dqlite_py.journal.raft_storage import RaftStorage
@@ -23,7 +23,6 @@ from dqlite_py.raft import (
 )
 from dqlite_py.replica import entries as codec
 from dqlite_py.replica.checkpoints import Checkpointer
-from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
 from dqlite_py.replica.entries import (
@@ -34,14 +33,12 @@ from dqlite_py.replica.entries import (
     PartEntry,
     QuotaEntry,
 )
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.full_disk import SPACE_RETRY_S
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.state_changes import StateChanges
 from dqlite_py.replica.unfinished import part_at
-from dqlite_py.seams import Clock
 from dqlite_py.vfs.frames import has_deltas, work_bytes
 
 _AGAIN_BYTES: Final = 1 << 20  # of the log, read at a time
@@ -52,27 +49,23 @@ class Applier:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         databases: DatabaseSet,
-        applied: AppliedIndex,
         changes: StateChanges,
         raw: RawNode,
         storage: RaftStorage,
-        clock: Clock,
-        counters: ReplicaCounters,
-        limits: ReplicaLimits,
-        report: Callable[[str, dict[str, Any]], None],
     ) -> None:
         self._databases = databases
-        self._applied = applied
+        self._applied = env.applied
         self._changes = changes
         self._raw = raw
         self._storage = storage
-        self._clock = clock
-        self._counters = counters
-        self._run_entries_max = limits.apply_batch_entries_max
-        self._run_bytes_max = limits.applying_bytes_max
-        self._slow_s = limits.slow_apply_s
-        self._report = report
+        self._clock = env.clock
+        self._counters = env.counters
+        self._run_entries_max = env.limits.apply_batch_entries_max
+        self._run_bytes_max = env.limits.applying_bytes_max
+        self._slow_s = env.limits.slow_apply_s
+        self._report = env.warn
         self._queue: deque[Message] = deque()
         # Term, index and database of what this member executed and proposed, in that order.
         self.executed: deque[tuple[int, int, HostedDatabase]] = deque()

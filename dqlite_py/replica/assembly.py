@@ -6,16 +6,13 @@ back (answers, news of what is applied) goes the other way, so those two are con
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import field
 from functools import partial
 from typing import Any
 
 from dqlite_py.errors import InvariantBroken
 from dqlite_py.journal.datadir import (
-    EXPORT_DIRECTORY,
-    REPAIR_DIRECTORY,
-    STAGING_DIRECTORY,
     DataDir,
 )
 from dqlite_py.journal.log_writer import StorageLimits
@@ -23,6 +20,8 @@ from dqlite_py.peers.contract import SPOKEN, PeerIdentity, TransportLimits, Vers
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Snapshot
 from dqlite_py.records import dataclass
+from dqlite_py.replica import own_pages
+from dqlite_py.replica.addresses import OwnAddresses, Whereabouts
 from dqlite_py.replica.applier import Applier
 from dqlite_py.replica.catalog import (
     PRIMARY,
@@ -30,18 +29,22 @@ from dqlite_py.replica.catalog import (
 )
 from dqlite_py.replica.catch_up import CatchUps
 from dqlite_py.replica.checkpoints import Checkpointer
-from dqlite_py.replica.cluster_time import ClusterTime, Reading
+from dqlite_py.replica.cluster_time import ClusterTime
 from dqlite_py.replica.contract import Machine, RoutedMachine
-from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.databases import DatabaseSeams
+from dqlite_py.replica.directory import Directory
 from dqlite_py.replica.distances import Distances
 from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.env import EventLogger, ReplicaEnv
 from dqlite_py.replica.export import Exporter
+from dqlite_py.replica.handoffs import FullLeader, StandingDisk, UnansweredLeader
 from dqlite_py.replica.healing import CopiesForMembers, Healer
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.log_preallocator import NextSegment
+from dqlite_py.replica.member_calls import MemberCalls, MemberIdFactory
 from dqlite_py.replica.membership import Membership
-from dqlite_py.replica.owned_tasks import FileWorker, OwnedTasks
+from dqlite_py.replica.owned_tasks import FileWorker
 from dqlite_py.replica.page_checks import PageChecks
 from dqlite_py.replica.peer_port import PeerPort
 from dqlite_py.replica.raft_setup import LogView, core_config
@@ -50,13 +53,14 @@ from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
 from dqlite_py.replica.routing import Router
 from dqlite_py.replica.snapshot_receiver import Installer, SnapshotSink
 from dqlite_py.replica.snapshots import SnapshotSource
-from dqlite_py.replica.space import SpaceReport
+from dqlite_py.replica.space import REPORT_CALL, SpaceReport
 from dqlite_py.replica.space_ledger import SpaceLedger
 from dqlite_py.replica.space_monitor import SpaceMonitor
 from dqlite_py.replica.stamps import Stamper
 from dqlite_py.replica.startup import Started, start
 from dqlite_py.replica.state_changes import StateChanges
-from dqlite_py.seams import Clock, Disk, Network, Random, Worker, Workers
+from dqlite_py.replica.ticks import Ticks
+from dqlite_py.seams import Clock, Disk, Network, Random, Workers
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 
 _CONTEXT_PREFIX_BYTES = 8
@@ -90,12 +94,12 @@ class ReplicaSettings:
 
     secret: bytes
     listen_addresses: tuple[str, ...]
-    make_member_id: Callable[[Sequence[str], float, Iterable[int]], int]
+    make_member_id: MemberIdFactory
     limits: ReplicaLimits = field(default_factory=ReplicaLimits)
     storage_limits: StorageLimits = field(default_factory=StorageLimits)
     transport_limits: TransportLimits = field(default_factory=TransportLimits)
-    report: Callable[[str, dict[str, Any]], None] = _ignore
-    warn: Callable[[str, dict[str, Any]], None] = _ignore  # of what an operator should look at
+    report: EventLogger = _ignore
+    warn: EventLogger = _ignore  # of what an operator should look at
     machine_for: Callable[[DatabaseRecord], Machine] = _no_machine  # of databases but the primary
     product: str = ""  # the version of this program, for the others to know
     peer_urls: tuple[str, ...] = ()  # where this member was told to be reached; see OwnAddresses
@@ -118,61 +122,197 @@ async def assemble(
     log_worker = world.workers.serial("raft-log")
     files = FileWorker(world.workers.serial("files"), datadir.path)
     file_disk = world.file_disk or world.disk
-    started = await start(
-        datadir,
+    seams = DatabaseSeams(
         world.disk,
-        DatabaseSeams(
-            world.disk,
-            file_disk,
-            world.workers,
-            world.clock,
-            machine_for,
-            settings.warn,
-            world.open_main_file,
-        ),
-        log_worker,
-        files,
-        settings.limits,
-        settings.storage_limits,
+        file_disk,
+        world.workers,
+        world.clock,
+        machine_for,
+        settings.warn,
+        world.open_main_file,
+    )
+    started = await start(
+        datadir, seams, log_worker, files, settings.limits, settings.storage_limits
     )
     if started.storage.torn_bytes:
         # Of a batch that no one was told is durable; an operator may want to know all the same.
         settings.report("torn tail of the log dropped", {"bytes": started.storage.torn_bytes})
-    return Parts(datadir, machine, world, settings, log_worker, files, started)
+    assert datadir.identity is not None
+    env = ReplicaEnv(
+        member_id=datadir.identity.member_id,
+        directory=datadir.path,
+        limits=settings.limits,
+        clock=world.clock,
+        random=world.random,
+        disk=world.disk,
+        file_disk=file_disk,
+        workers=world.workers,
+        files=files,
+        log_worker=log_worker,
+        report=settings.report,
+        warn=settings.warn,
+        applied=AppliedIndex(started.manifest.index),
+        history=started.history,
+    )
+    return Parts(env, datadir, machine, world, settings, started)
 
 
 class Parts:
-    """The parts of one replica, owned by ``replica.Replica``."""
+    """All components of one replica, built and connected. ``replica.Replica`` runs them."""
 
     def __init__(
         self,
+        env: ReplicaEnv,
         datadir: DataDir,
         machine: RoutedMachine,
         world: World,
         settings: ReplicaSettings,
-        log_worker: Worker,
-        files: Worker,
         started: Started,
     ) -> None:
         assert datadir.identity is not None
-        self.member_id = datadir.identity.member_id
-        self.cluster_id = datadir.identity.cluster_id
-        self.folder = datadir.path
-        self.world, self.settings = world, settings
-        self.log_worker, self.files = log_worker, files
+        self.member_id, self.cluster_id = env.member_id, datadir.identity.cluster_id
+        self.env, self.world, self.settings = env, world, settings
         self.storage, self.databases = started.storage, started.databases
-        self.history = started.history
-        self.applied = AppliedIndex(started.manifest.index)
-        self.tasks = OwnedTasks()
-        self.counters = ReplicaCounters()
-        self._core(machine)
-        self._leading()
-        self._others()
-        self._asking(machine)
-        self._state(datadir, started)
-        self._disk_space()
-        self._files()
-        self._damaged()
+        self.history, self.applied = env.history, env.applied
+        self.tasks, self.counters = env.tasks, env.counters
+        self._build_consensus()
+        self._build_network()
+        self._build_write_path(machine)
+        self._build_apply_path(datadir, started.commit)
+        self._build_copying()
+        self._build_periodic_checks()
+        self._register_calls()
+        self._connect()
+
+    def _build_consensus(self) -> None:
+        env, limits = self.env, self.env.limits
+
+        def snapshot(to: int) -> Snapshot:
+            return self.snapshots.current(to)
+
+        log = LogView(self.storage, snapshot)
+        self.raw = RawNode(core_config(env, log))
+        self.driver = Driver(env, self.raw, self.storage)
+        self.barrier = ReadBarrier(
+            env.clock,
+            prefix=env.random.randbytes(_CONTEXT_PREFIX_BYTES),
+            timeout_s=limits.request_timeout_s,
+            most_waiting=limits.reads_waiting_max,
+            begin=self.driver.begin_read_round,
+            when_applied=self.applied.when,
+        )
+
+    def _build_network(self) -> None:
+        env, settings, raw = self.env, self.settings, self.raw
+        self.absences = Absences(env)
+        self.peers = PeerPort(env, raw, self.driver, self.absences, settings.found_at)
+        identity = PeerIdentity(
+            self.cluster_id,
+            self.member_id,
+            settings.product,
+            settings.peer_urls,
+            settings.peer_versions,
+            former_clusters=settings.former_clusters,
+            sqlite=SQLITE_VERSION,
+        )
+        self.transport = transport = PeerTransport(
+            self.world.network,
+            identity,
+            settings.secret,
+            env.clock,
+            env.random,
+            settings.transport_limits,
+            self.peers,
+            listen_addresses=settings.listen_addresses,
+        )
+        self.distances = Distances(env, raw, transport)
+        self.cluster_time = ClusterTime(env, transport)
+        self.neighbours = Neighbours(env, raw, transport, self.absences, settings.peer_versions)
+
+    def _build_write_path(self, machine: RoutedMachine) -> None:
+        env, raw, driver, transport = self.env, self.raw, self.driver, self.transport
+        self.ledger = SpaceLedger(partial(self._disks_full, machine), env.clock.now_s)
+        self.stamper = driver.stamper = Stamper(
+            self.cluster_time.read, env.limits.deltas_after_s, self.history.latest
+        )
+        self.leadership = leadership = Leadership(
+            env, raw, driver, self.databases, self.barrier, self.neighbours, self.ledger
+        )
+        self.router = Router(env, raw, leadership, driver, transport, machine, self.barrier)
+        self.membership = Membership(env, raw, driver, leadership, transport)
+        leadership.add_listener(self.membership)
+        self.member_calls = MemberCalls(
+            env, self.router, self.membership, self.settings.make_member_id
+        )
+
+    def _build_apply_path(self, datadir: DataDir, commit: int) -> None:
+        env, raw, databases = self.env, self.raw, self.databases
+        self.changes = StateChanges(env, raw, databases, self.storage, datadir, commit)
+        self.applier = Applier(env, databases, self.changes, raw, self.storage)
+        self.checkpointer = Checkpointer(env, databases, self.changes, self.leadership, self.driver)
+        self.space = SpaceMonitor(
+            env, raw, self.transport, self.ledger, self.measure_space, self.checkpointer
+        )
+
+    def _build_copying(self) -> None:
+        env, raw, storage, databases = self.env, self.raw, self.storage, self.databases
+        driver, transport, membership = self.driver, self.transport, self.membership
+        changes, checkpointer, leadership = self.changes, self.checkpointer, self.leadership
+        self.exporter = Exporter(env, databases, storage, checkpointer)
+        catch_ups = CatchUps(raw, transport, env.clock)
+        self.snapshots = SnapshotSource(
+            env, databases, checkpointer, storage, driver, transport, membership, catch_ups
+        )
+        self.sink = SnapshotSink(env, databases)
+        self.installer = Installer(
+            env, self.sink, databases, checkpointer, self.applier, changes, leadership
+        )
+        self.healer = Healer(
+            env,
+            raw,
+            storage,
+            databases,
+            self.applier,
+            changes,
+            checkpointer,
+            leadership,
+            membership,
+            driver,
+            transport,
+        )
+        self.copies = CopiesForMembers(env, databases, self.exporter)
+        self.page_checks = PageChecks(env, databases, changes, checkpointer)
+        self.user_databases = Directory(
+            env, raw, databases, leadership, driver, self.router, storage, self.exporter
+        )
+
+    def _build_periodic_checks(self) -> None:
+        env, raw, membership = self.env, self.raw, self.membership
+        self.addresses = OwnAddresses(env, self.settings.peer_urls, self.neighbours, self.router)
+        self.whereabouts = Whereabouts(self.transport, self.router)
+        self._unanswered = UnansweredLeader(env, self.neighbours, self.leadership, membership)
+        self._next_segment = NextSegment(env, self.storage)
+        self._standing_disk = StandingDisk(env, raw, self.databases.room, membership)
+        self._full_leader = FullLeader(
+            env, raw, self.driver, self.checkpointer, self.databases, membership, self.space.reports
+        )
+        interval_s = env.limits.tick_interval_s
+        self.ticks = Ticks(self.driver, env.clock, interval_s, env.tasks, self._each_tick)
+
+    def _register_calls(self) -> None:
+        register = self.router.register
+        register("log.held", self.membership.serve_held)
+        register(REPORT_CALL, self.space.serve)
+        register("snapshot.begin", self.sink.begin)
+        register("snapshot.chunk", self.sink.chunk)
+        register(own_pages.CALL, self.sink.own)
+        register("snapshot.finish", self.sink.finish)
+        register("copy.begin", self.copies.begin)
+        register("copy.piece", self.copies.piece)
+
+    def _connect(self) -> None:
+        """Give each component the receivers of its outputs that were built after it."""
+        self.databases.heals = self.tasks.heals = self.healer.found
         self.driver.connect(
             self.transport,
             self.applier,
@@ -193,283 +333,28 @@ class Parts:
         self.peers.connect(self.transport, self.router, self.sink, self.changes.removed_here.set)
         self.peers.members_changed()
 
-    def _core(self, machine: RoutedMachine) -> None:
-        """The Raft core, and the account of the members' disks."""
-        self.ledger = SpaceLedger(partial(self._disks_full, machine), self.world.clock.now_s)
-        world, limits = self.world, self.settings.limits
-
-        def snapshot(to: int) -> Snapshot:
-            return self.snapshots.current(to)
-
-        log = LogView(self.storage, snapshot)
-        config = core_config(self.member_id, log, world.random, limits, self.applied.index)
-        self.raw = RawNode(config)
-
-    def _leading(self) -> None:
-        """What drives the core, and what follows its role."""
-        world, limits = self.world, self.settings.limits
-        self.driver = Driver(
-            self.member_id,
-            self.raw,
-            self.storage,
-            self.log_worker,
-            self.applied,
-            world.clock,
-            limits,
-            self.tasks,
-        )
-        self.stamper = self.driver.stamper = Stamper(
-            self._read_cluster_time, limits.deltas_after_s, self.history.latest
-        )
-        self.barrier = ReadBarrier(
-            world.clock,
-            prefix=world.random.randbytes(_CONTEXT_PREFIX_BYTES),
-            timeout_s=limits.request_timeout_s,
-            most_waiting=limits.reads_waiting_max,
-            begin=self.driver.begin_read_round,
-            when_applied=self.applied.when,
-        )
-        self.leadership = Leadership(
-            self.raw,
-            self.driver,
-            self.databases,
-            self.applied,
-            self.barrier,
-            self.tasks,
-            world.clock,
-            limits,
-            self.settings.report,
-            lambda: self.neighbours,
-            self.ledger,
-        )
-
-    def _read_cluster_time(self) -> Reading:
-        return self.cluster_time.read()  # which is built later, with the transport
-
-    def _others(self) -> None:
-        """The other members: what goes to them, and what comes."""
-        world, settings = self.world, self.settings
-        self.absences = Absences(world.clock, self.history, settings.warn)
-        self.peers = PeerPort(
-            self.raw,
-            self.driver,
-            self.history,
-            self.absences,
-            self.tasks,
-            world.clock,
-            settings.limits,
-            settings.report,
-            settings.found_at,
-        )
-        self.transport = PeerTransport(
-            world.network,
-            PeerIdentity(
-                self.cluster_id,
-                self.member_id,
-                settings.product,
-                settings.peer_urls,
-                settings.peer_versions,
-                former_clusters=settings.former_clusters,
-                sqlite=SQLITE_VERSION,
-            ),
-            settings.secret,
-            world.clock,
-            world.random,
-            settings.transport_limits,
-            self.peers,
-            listen_addresses=settings.listen_addresses,
-        )
-        self.distances = Distances(
-            self.raw, self.transport, settings.limits, world.clock, settings.warn
-        )
-        self.cluster_time = ClusterTime(
-            self.member_id, world.clock, self.history, self.transport, settings.warn
-        )
-        self.neighbours = Neighbours(
-            self.member_id,
-            self.raw,
-            self.history,
-            self.transport,
-            self.absences,
-            settings.peer_versions,
-        )
-
-    def _asking(self, machine: RoutedMachine) -> None:
-        """What asks the leader, and what it does when it is asked."""
-        world, settings = self.world, self.settings
-        self.router = Router(
-            self.member_id,
-            self.raw,
-            self.leadership,
-            self.driver,
-            self.transport,
-            machine,
-            self.applied,
-            self.barrier,
-            world.clock,
-            settings.limits,
-        )
-        self.membership = Membership(
-            self.member_id,
-            self.raw,
-            self.driver,
-            self.leadership,
-            self.history,
-            self.transport,
-            world.clock,
-            settings.limits,
-            world.random,
-            self.counters,
-        )
-        self.leadership.add_listener(self.membership)
-
-    def _state(self, datadir: DataDir, started: Started) -> None:
-        """From committed entries to state, and from the virtual WALs into the files."""
-        world, limits = self.world, self.settings.limits
-        self.changes = StateChanges(
-            self.member_id,
-            self.raw,
-            self.databases,
-            self.history,
-            self.applied,
-            self.storage,
-            datadir,
-            self.log_worker,
-            self.files,
-            limits,
-            started.commit,
-        )
-        self.applier = Applier(
-            self.databases,
-            self.applied,
-            self.changes,
-            self.raw,
-            self.storage,
-            world.clock,
-            self.counters,
-            limits,
-            self.settings.warn,
-        )
-        self.checkpointer = Checkpointer(
-            self.databases,
-            self.applied,
-            self.changes,
-            self.leadership,
-            self.driver,
-            world.clock,
-            limits,
-            self.tasks,
-            self.counters,
-        )
-
-    def _disk_space(self) -> None:
-        """The exchange of free-space reports."""
-        self.space = SpaceMonitor(
-            self.raw,
-            self.history,
-            self.transport,
-            self.ledger,
-            self.measure_space,
-            self.checkpointer,
-            self.settings.limits.catch_up_bytes,
-            self.world.clock,
-            self.tasks,
-            self.settings.warn,
-            self.settings.report,
-        )
+    def _each_tick(self, late: bool) -> None:
+        if late and self.leadership.serving:
+            self.counters.ticks_late += 1
+        self.barrier.check()
+        self.absences.check()
+        self.distances.check()
+        self.stamper.read_time()
+        self._unanswered.check()
+        self.leadership.expire()
+        self.space.check()
+        self._next_segment.check()
+        self._standing_disk.check()
+        self._full_leader.check()
 
     def measure_space(self) -> SpaceReport:
         """Return this member's free-space report. Raises DiskFailed."""
+        env = self.env
         owed_bytes = self.storage.unallocated_bytes + sum(
             hosted.db.checkpoint_bytes for hosted in self.databases.hosted if hosted.sql_open
         )
-        return SpaceReport.measure(self.world.disk, self.folder, owed_bytes, self.applied.index)
+        return SpaceReport.measure(env.disk, env.directory, owed_bytes, env.applied.index)
 
     def _disks_full(self, machine: RoutedMachine, member_ids: frozenset[int]) -> None:
         machine.disks_full(member_ids)
         self.space.announce()
-
-    def _files(self) -> None:
-        """From file to file between members, and from file to client."""
-        world = self.world
-        self.exporter = Exporter(
-            self.databases,
-            self.history,
-            self.storage,
-            self.checkpointer,
-            world.disk,
-            self.files,
-            f"{self.folder}/{EXPORT_DIRECTORY}",
-            self.tasks.spawn,
-        )
-        self.snapshots = SnapshotSource(
-            self.databases,
-            self.checkpointer,
-            self.history,
-            self.storage,
-            self.driver,
-            self.transport,
-            self.membership,
-            CatchUps(self.raw, self.transport, world.clock),
-            world.disk,
-            self.files,
-            world.clock,
-            self.settings.limits,
-            f"{self.folder}/{STAGING_DIRECTORY}",
-            self.tasks,
-            self.counters,
-        )
-        self.sink = SnapshotSink(
-            self.databases,
-            world.disk,
-            world.file_disk or world.disk,
-            self.files,
-            world.clock,
-            self.counters,
-        )
-        self.installer = Installer(
-            self.sink,
-            self.databases,
-            self.checkpointer,
-            self.applier,
-            self.applied,
-            self.changes,
-            self.leadership,
-            self.counters,
-        )
-
-    def _damaged(self) -> None:
-        """What finds damaged pages, and another member's in their place."""
-        world = self.world
-        self.healer = Healer(
-            self.raw,
-            self.storage,
-            self.databases,
-            self.applied,
-            self.applier,
-            self.changes,
-            self.checkpointer,
-            self.leadership,
-            self.membership,
-            self.driver,
-            self.transport,
-            world.file_disk or world.disk,
-            self.files,
-            world.clock,
-            self.tasks,
-            self.counters,
-            self.settings.warn,
-            f"{self.folder}/{REPAIR_DIRECTORY}",
-        )
-        self.databases.heals = self.tasks.heals = self.healer.found
-        self.copies = CopiesForMembers(
-            self.databases, self.applied, self.exporter, world.clock, self.tasks
-        )
-        self.page_checks = PageChecks(
-            self.databases,
-            self.changes,
-            self.checkpointer,
-            world.clock,
-            self.settings.limits,
-            self.counters,
-        )

@@ -18,15 +18,12 @@ from functools import partial
 
 from dqlite_py.errors import CopyRefused, CorruptFile, DiskFull, ReadersBusy
 from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.full_disk import SPACE_RETRY_S, when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.owned_tasks import OwnedTasks
-from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.state_changes import StateChanges
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import CheckpointResult
@@ -43,28 +40,24 @@ class Checkpointer:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         databases: DatabaseSet,
-        applied: AppliedIndex,
         changes: StateChanges,
         leadership: Leadership,
         driver: Driver,
-        clock: Clock,
-        limits: ReplicaLimits,
-        tasks: OwnedTasks,
-        counters: ReplicaCounters,
     ) -> None:
         self._databases = databases
-        self._applied = applied
+        self._applied = env.applied
         self._changes = changes
         self._leadership = leadership
         self._driver = driver
-        self._limits = limits
-        self._tasks = tasks
-        self._clock = clock
-        self._counters = counters
+        self._limits = env.limits
+        self._tasks = env.tasks
+        self._clock = env.clock
+        self._counters = env.counters
         self._wanted = asyncio.Event()
         self.snapshot_wanted = asyncio.Event()  # by a member for which there is none yet
-        self._last_index = applied.index
+        self._last_index = env.applied.index
         self._held_bytes = 0  # what a finished checkpoint left in the WAL because of readers
         self._copied_bytes = 0  # what the WAL had when the one under way began
         self._failures = 0

@@ -7,14 +7,13 @@ the local one included, therefore changes one vote and nothing else.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.transport import PeerTransport
-from dqlite_py.replica.catalog import CatalogHistory
 from dqlite_py.replica.contract import Member
-from dqlite_py.seams import Clock
+from dqlite_py.replica.env import ReplicaEnv
 
 TOLERANCE_S: Final = 1.0
 """Clocks agree if they differ by at most this much."""
@@ -84,19 +83,12 @@ class ClusterTime:
     vote failed.
     """
 
-    def __init__(
-        self,
-        member_id: int,
-        clock: Clock,
-        history: CatalogHistory,
-        transport: PeerTransport,
-        warn: Callable[[str, dict[str, Any]], None],
-    ) -> None:
-        self._member_id = member_id
-        self._clock = clock
-        self._history = history
+    def __init__(self, env: ReplicaEnv, transport: PeerTransport) -> None:
+        self._member_id = env.member_id
+        self._clock = env.clock
+        self._history = env.history
         self._transport = transport
-        self._warn = warn
+        self._warn = env.warn
         self._own_s = 0.0  # offset of the local wall clock at the last vote
         self._agreed_s: float | None = None  # the last reliable offset
         self._valid_until_s = -math.inf

@@ -11,7 +11,7 @@ import asyncio
 from array import array
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
@@ -557,11 +557,8 @@ def cut_file(disk: Disk, path: str, length: int) -> None:
     """
     if not disk.exists(path):
         return
-    file = disk.open(path)
-    try:
+    with closing(disk.open(path)) as file:
         file.truncate(length)
-    finally:
-        file.close()
 
 
 def put_back(
@@ -592,10 +589,7 @@ def write_file(disk: Disk, path: str, data: bytes) -> None:
     disk.mkdir(directory)
     if disk.exists(path):
         disk.unlink(path)
-    file = disk.open(path, create=True)
-    try:
+    with closing(disk.open(path, create=True)) as file:
         file.pwrite(data, 0)
         file.fdatasync()
-    finally:
-        file.close()
     disk.sync_dir(directory)

@@ -35,18 +35,16 @@ from dqlite_py.replica.catalog import PRIMARY
 from dqlite_py.replica.contract import DatabaseCopy, DatabaseStatus, Machine, Session
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.export import Exporter
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.owned_tasks import FileWorker, OwnedTasks
+from dqlite_py.replica.owned_tasks import FileWorker
 from dqlite_py.replica.pipeline import Pipeline
-from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.routing import Router
 from dqlite_py.replica.scratch import Scratch
 from dqlite_py.replica.spool import Spool
 from dqlite_py.replica.write_turns import Transaction
-from dqlite_py.seams import Workers
 from dqlite_py.sqlite.readers import Stop, Streamed
 from dqlite_py.vfs.genesis import genesis_image
 
@@ -127,31 +125,25 @@ class Directory:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         raw: RawNode,
         databases: DatabaseSet,
         leadership: Leadership,
         driver: Driver,
         router: Router,
-        applied: AppliedIndex,
         storage: RaftStorage,
         exporter: Exporter,
-        tasks: OwnedTasks,
-        workers: Workers,
-        limits: ReplicaLimits,
     ) -> None:
+        self._env = env
         self._raw = raw
         self._databases = databases
         self._leadership = leadership
         self._driver = driver
         self._router = router
-        self._applied = applied
         self._storage = storage
         self._exporter = exporter
-        self._tasks = tasks
-        self._workers = workers
-        self._limits = limits
         # Not the replica's own file thread, on which checkpoints and snapshots depend.
-        self._spool_files = FileWorker(workers.serial("sql-files"), EXPORT_DIRECTORY)
+        self._spool_files = FileWorker(env.workers.serial("sql-files"), EXPORT_DIRECTORY)
         self._one_at_a_time = asyncio.Lock()
         # Called with the name of a database that is about to be dropped, to end its statements.
         self.interrupt_writes: Callable[[str], None] | None = None
@@ -210,7 +202,7 @@ class Directory:
         await self._ask("database.quota", [name, quota_bytes])
 
     async def _ask(self, method: str, request: Any) -> None:
-        timeout_s = self._limits.request_timeout_s
+        timeout_s = self._env.limits.request_timeout_s
         answer = await self._router.call_leader(method, msgpack.packb(request), timeout_s)
         await self._wait_applied(msgpack.unpackb(answer))
 
@@ -226,19 +218,19 @@ class Directory:
 
     async def _wait_applied(self, index: int) -> None:
         try:
-            async with asyncio.timeout(self._limits.request_timeout_s):
-                await self._applied.wait(index)
+            async with asyncio.timeout(self._env.limits.request_timeout_s):
+                await self._env.applied.wait(index)
         except TimeoutError:
             raise RequestTimeout from None
 
     async def _serve_create(self, payload: bytes, *, foreign_keys: bool = False) -> bytes:
         name, quota_bytes = msgpack.unpackb(payload)
-        databases, page_size = self._databases, self._limits.page_size
+        databases, page_size = self._databases, self._env.limits.page_size
         async with self._one_at_a_time:
             await self._all_applied()
             if databases.named(name) is not None:
                 raise DatabaseExists
-            if len(databases.hosted) > self._limits.databases_max:
+            if len(databases.hosted) > self._env.limits.databases_max:
                 raise TooManyDatabases
             genesis = genesis_image(page_size, keys_hold=foreign_keys)
             return await self._commit(entries.encode_create(name, page_size, genesis, quota_bytes))
@@ -257,14 +249,14 @@ class Directory:
                 if self._leadership.pipeline_of(hosted) is not pipeline:
                     raise NotLeader  # its file is being replaced, and the gate with it
                 if if_unwritten and hosted.newest_frames > hosted.record.creation_index:
-                    unchanged: bytes = msgpack.packb(self._applied.index)
+                    unchanged: bytes = msgpack.packb(self._env.applied.index)
                     return unchanged
                 return await self._commit(entries.encode_drop(hosted.record.creation_index))
             finally:
                 if self._proposed == before:
                     open_gate()
                 else:  # whoever asked may have given up waiting
-                    self._tasks.spawn(self._open_behind(*self._proposed, open_gate))
+                    self._env.tasks.spawn(self._open_behind(*self._proposed, open_gate))
 
     async def _drain(self, pipeline: Pipeline, name: str, *, interrupts: bool) -> None:
         """Wait for the batches under way; interrupt them if they take more than a moment."""
@@ -281,9 +273,9 @@ class Directory:
         In a later term nothing is executed before what the log held at its beginning is applied.
         """
         while True:
-            if self._applied.index >= index or self._raw.term != term:
+            if self._env.applied.index >= index or self._raw.term != term:
                 return open_gate()
-            await asyncio.sleep(self._limits.tick_interval_s)
+            await asyncio.sleep(self._env.limits.tick_interval_s)
 
     async def _serve_quota(self, payload: bytes) -> bytes:
         name, quota_bytes = msgpack.unpackb(payload)
@@ -316,9 +308,9 @@ class Directory:
                 is_known = index >= storage.first_index() - 1
                 found.set_result(storage.term(index) if is_known else 0)
 
-        self._applied.when(index, applied)
+        self._env.applied.when(index, applied)
         try:
-            async with asyncio.timeout(self._limits.request_timeout_s):
+            async with asyncio.timeout(self._env.limits.request_timeout_s):
                 if await found != term:
                     raise LeaderChanged
         except TimeoutError:
@@ -358,7 +350,7 @@ class Directory:
         while True:
             hosted = self._find(name)
             try:
-                with self._tasks.stopping():
+                with self._env.tasks.stopping():
                     return await hosted.read_versioned(query)
             except ReadInterrupted:  # a snapshot is replacing the databases, or it was dropped
                 await asyncio.sleep(_RETRY_S)
@@ -371,9 +363,9 @@ class Directory:
         await self._databases.primary_open.wait()
         while True:
             hosted = self._find(name)
-            flow = Flow(hosted, query, self._workers.notify, partial(self._has_room, hosted))
+            flow = Flow(hosted, query, self._env.workers.notify, partial(self._has_room, hosted))
             try:
-                with self._tasks.stopping():
+                with self._env.tasks.stopping():
                     return (await hosted.read_versioned(flow))[1]
             except ReadInterrupted:
                 if flow.left:
@@ -383,7 +375,7 @@ class Directory:
     def _has_room(self, hosted: HostedDatabase) -> bool:
         """(any thread) Tell whether no checkpoint interrupts readers for the room of writes."""
         held_bytes = hosted.db.wal_bytes
-        return self._databases.room.is_set() and held_bytes < self._limits.checkpoint_hard_bytes
+        return self._databases.room.is_set() and held_bytes < self._env.limits.checkpoint_hard_bytes
 
     def read_now(self, name: str, query: Callable[[Session], T]) -> tuple[T, int] | None:
         """See ``HostedDatabase.read_now``; None also if there is no such database."""
@@ -393,7 +385,7 @@ class Directory:
         try:
             return hosted.read_now(query)
         except Fatal as error:  # see ``OwnedTasks.stopping``, which costs as much as a short read
-            self._tasks.fail(error)
+            self._env.tasks.fail(error)
             raise
 
     def newest(self, name: str) -> int:
@@ -418,7 +410,7 @@ class Directory:
         try:
             return hosted.read_directly(query)
         except Fatal as error:
-            self._workers.notify(partial(self._tasks.fail, error))
+            self._env.workers.notify(partial(self._env.tasks.fail, error))
             return None
 
     def spool(self) -> Spool:
@@ -428,9 +420,9 @@ class Directory:
     def scratch(self) -> Scratch:
         """Return temporary files and a worker thread for one long job; the caller closes them."""
         disk, path = self._exporter.temporary_directory()
-        return Scratch(disk, path, self._workers.serial("scratch"), self._tasks.spawn)
+        return Scratch(disk, path, self._env.workers.serial("scratch"), self._env.tasks.spawn)
 
     async def copy(self, name: str) -> DatabaseCopy:
         """Copy a database as it is at one applied index. See ``export.Exporter.copy``."""
-        with self._tasks.stopping():
+        with self._env.tasks.stopping():
             return await self._exporter.whole(lambda: self._exporter.copy(lambda: self._find(name)))

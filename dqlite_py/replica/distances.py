@@ -8,14 +8,13 @@ rests on it. Heartbeats leave as often as ever, whatever timeout whoever hears t
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import Final
 
 from dqlite_py.peers.contract import PeerCounters
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.seams import Clock
+from dqlite_py.replica.env import ReplicaEnv
 
 _LOOK_S: Final = 5.0
 _ROUND_TRIPS_LEAST: Final = 2
@@ -36,19 +35,10 @@ def timeout_wanted_ms(round_trip_s: float, election_timeout_s: float) -> int:
 class Distances:
     """The round trips to other members, beside the election timeout. Event loop only."""
 
-    def __init__(
-        self,
-        raw: RawNode,
-        transport: PeerTransport,
-        limits: ReplicaLimits,
-        clock: Clock,
-        warn: Callable[[str, dict[str, Any]], None],
-    ) -> None:
+    def __init__(self, env: ReplicaEnv, raw: RawNode, transport: PeerTransport) -> None:
+        self._env = env
         self._raw = raw
         self._transport = transport
-        self._limits = limits
-        self._clock = clock
-        self._warn = warn
         self._due_s = 0.0
         self._told_ms = 0
 
@@ -57,7 +47,7 @@ class Distances:
 
     def wanted_ms(self) -> dict[int, int]:
         """Return, by member, the election timeout that an operator has to set; 0: none."""
-        longest_s = self._limits.tick_interval_s * self._limits.election_ticks_max
+        longest_s = self._env.limits.tick_interval_s * self._env.limits.election_ticks_max
         return {
             member_id: timeout_wanted_ms(peer.least_round_trip_s, longest_s)
             for member_id, peer in self._peers().items()
@@ -76,7 +66,7 @@ class Distances:
 
     def check(self) -> None:
         """Look at them now and then; to be called every tick."""
-        if (now_s := self._clock.now_s()) < self._due_s:
+        if (now_s := self._env.clock.now_s()) < self._due_s:
             return
         self._due_s = now_s + _LOOK_S
         self._fit()
@@ -84,7 +74,7 @@ class Distances:
 
     def _fit(self) -> None:
         """Let the core wait as long as a majority takes."""
-        limits, round_trip_s = self._limits, self.majority_s()
+        limits, round_trip_s = self._env.limits, self.majority_s()
         if round_trip_s is None:
             return  # there is nobody to elect or be elected by
         wanted_s = timeout_wanted_ms(round_trip_s, limits.election_timeout_s) / 1000
@@ -100,7 +90,7 @@ class Distances:
         farthest = max(wanted, key=wanted.__getitem__, default=0)
         if wanted and wanted[farthest] > self._told_ms:
             self._told_ms = wanted[farthest]
-            self._warn(
+            self._env.warn(
                 "a member is too far away for the election timeout",
                 {
                     "peer": f"{farthest:x}",

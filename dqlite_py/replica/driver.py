@@ -41,17 +41,14 @@ from dqlite_py.replica.driver_ports import (
     SendsSnapshots,
     TakesReads,
 )
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.full_disk import SPACE_RETRY_S, when_space_allows
-from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.log_pace import LogPace
 from dqlite_py.replica.member_changes import change_members, may_remove, removals_in_log
-from dqlite_py.replica.read_index import AppliedIndex
-from dqlite_py.seams import Clock, Worker
 
 if TYPE_CHECKING:
     from dqlite_py.peers.transport import PeerTransport
     from dqlite_py.replica.hosted import HostedDatabase
-    from dqlite_py.replica.owned_tasks import OwnedTasks
     from dqlite_py.replica.stamps import Stamper
 
 
@@ -67,27 +64,17 @@ _COMMITS_A_WRITE: Final = 32  # how far the commit index on disk may be behind w
 class Driver:
     """Runs the core against disk and network. Event loop only."""
 
-    def __init__(
-        self,
-        member_id: int,
-        raw: RawNode,
-        storage: RaftStorage,
-        log_worker: Worker,
-        applied: AppliedIndex,
-        clock: Clock,
-        limits: ReplicaLimits,
-        tasks: OwnedTasks,
-    ) -> None:
+    def __init__(self, env: ReplicaEnv, raw: RawNode, storage: RaftStorage) -> None:
         self._raw = raw
-        self._member_id = member_id
-        self._clock = clock
+        self._member_id = env.member_id
+        self._clock = env.clock
         self._storage = storage
-        self._worker = log_worker
-        self._pace = LogPace(storage, log_worker, clock, limits)
-        self._tasks = tasks
-        self._tick_interval_s = limits.tick_interval_s
-        self._news = CommitNews(self.tell_commit, limits.commit_news_delay_s)
-        self._applying = ApplyPace(applied, limits.apply_delay_s)
+        self._worker = env.log_worker
+        self._pace = LogPace(storage, env.log_worker, env.clock, env.limits)
+        self._tasks = env.tasks
+        self._tick_interval_s = env.limits.tick_interval_s
+        self._news = CommitNews(self.tell_commit, env.limits.commit_news_delay_s)
+        self._applying = ApplyPace(env.applied, env.limits.apply_delay_s)
         self.heartbeat_comes: Callable[[], None] | None = None  # told before the core is
         self.stamper: Stamper  # set by a member that proposes; a witness has none
         self._wanted = False  # the core may have outputs

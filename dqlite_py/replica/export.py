@@ -11,11 +11,10 @@ groups can lock out another.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, closing
 from functools import partial
-from hashlib import sha256
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from dqlite_py.errors import (
     CopyRefused,
@@ -28,14 +27,16 @@ from dqlite_py.errors import (
     RequestTimeout,
     TooManyRequests,
 )
+from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.loop.tenants import TENANT, FairQuota, Tenant
 from dqlite_py.records import dataclass
-from dqlite_py.replica.catalog import CatalogHistory, DatabaseRecord
+from dqlite_py.replica.catalog import DatabaseRecord
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.databases import DatabaseSet
-from dqlite_py.replica.file_copy import failure, keep_pace
+from dqlite_py.replica.env import ReplicaEnv
+from dqlite_py.replica.file_copy import copy_database_file, failure
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.space import NO_ROOM, require_room
 from dqlite_py.replica.spool import Spool
@@ -68,10 +69,6 @@ class ClusterCopy:
     sha256: Mapping[str, bytes]  # of each file, by path
 
 
-def _always() -> bool:
-    return True
-
-
 def _found(find: Callable[[], HostedDatabase | None]) -> HostedDatabase:
     hosted = find()
     if hosted is None:
@@ -101,24 +98,17 @@ class Exporter:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         databases: DatabaseSet,
-        history: CatalogHistory,
         storage: RaftStorage,
         checkpointer: Checkpointer,
-        disk: Disk,
-        files: Worker,
-        directory: str,
-        spawn: Callable[[Coroutine[Any, Any, None]], None],
     ) -> None:
         """``spawn`` runs what outlives a call, in a task that somebody owns."""
+        self._env = env
         self._databases = databases
-        self._history = history
         self._storage = storage
         self._checkpointer = checkpointer
-        self._disk = disk
-        self._files = files
-        self._directory = directory
-        self._spawn = spawn
+        self._directory = f"{env.directory}/{EXPORT_DIRECTORY}"
         self._for_administrators, self._for_members = _Places(), _Places()
         self._for_tenants = FairQuota(MAX_TENANT_COPIES)
         self._tenant_turn = asyncio.Lock()  # so a snapshot waits for one tenant's copy at most
@@ -155,10 +145,10 @@ class Exporter:
         tenant = TENANT.get()
         free_place = self._take_place(tenant, for_member=for_member)
         checkpointed = self._checkpointed if tenant is None else self._checkpointed_for_tenant
-        may_go_on = _always if tenant is None else self._databases.primary_room.is_set
+        may_go_on = None if tenant is None else self._databases.primary_room.is_set
         self._number += 1
         path = f"{self._directory}/{self._number}"
-        worker = self._files
+        worker = self._env.files
         try:
             async with checkpointed(find) as (hosted, index):
                 if find() is not hosted:
@@ -168,14 +158,14 @@ class Exporter:
                 size_bytes, digest = await worker.run(partial(self._write, hosted, path, may_go_on))
         except BaseException:
             # A job goes on without its caller; its own worker removes the file after it.
-            self._spawn(self._close(path, worker, free_place))
+            self._env.tasks.spawn(self._close(path, worker, free_place))
             raise
         return DatabaseCopy(
             index,
             size_bytes,
             digest,
             partial(self._read, path),
-            lambda: self._spawn(self._close(path, self._files, free_place)),
+            lambda: self._env.tasks.spawn(self._close(path, self._env.files, free_place)),
             last_frames,
         )
 
@@ -218,14 +208,14 @@ class Exporter:
         """
         free_place = self._for_administrators.take()
         self._number += 1
-        directory, worker = f"{self._directory}/{self._number}", self._files
+        directory, worker = f"{self._directory}/{self._number}", self._env.files
         files, digests = [], {}
         try:
             async with self._checkpointer.still():
                 if self._databases.primary is None:
                     raise NoLeader
                 index = await self._checkpointer.completed_at()
-                term, catalog = self._storage.term(index), self._history.at(index).catalog
+                term, catalog = self._storage.term(index), self._env.history.at(index).catalog
                 present = self._databases.as_of(catalog)
                 begun = [one.unfinished_at_base[0] for one in present if one.unfinished_at_base]
                 size_bytes = sum(one.db.size_bytes for one in present)
@@ -236,85 +226,65 @@ class Exporter:
                     _, digests[path] = await worker.run(partial(self._write, hosted, path))
                     files.append((hosted.record, path))
         except BaseException:
-            self._spawn(self._close(directory, worker, free_place))
+            self._env.tasks.spawn(self._close(directory, worker, free_place))
             raise
-        close = partial(self._close, directory, self._files, free_place)
+        close = partial(self._close, directory, self._env.files, free_place)
         first = min(begun, default=0)
-        return ClusterCopy(index, term, first, tuple(files), lambda: self._spawn(close()), digests)
+        return ClusterCopy(
+            index, term, first, tuple(files), lambda: self._env.tasks.spawn(close()), digests
+        )
 
     def spool(self, files: Worker) -> Spool:
         """Return a place for an answer that may become long; ``files`` reads and deletes it."""
         self._number += 1
         path = f"{self._directory}/{self._number}"
-        return Spool(self._disk, path, files, self._spawn)
+        return Spool(self._env.disk, path, files, self._env.tasks.spawn)
 
     def temporary_directory(self) -> tuple[Disk, str]:
         """Return the disk and an unused path on it, which the next start deletes."""
         self._number += 1
-        return self._disk, f"{self._directory}/{self._number}"
+        return self._env.disk, f"{self._directory}/{self._number}"
 
     async def _close(self, path: str, worker: Worker, free_place: Callable[[], None]) -> None:
         free_place()
         await worker.run(partial(self._remove, path))
 
     async def _read(self, path: str, offset: int) -> bytes:
-        return await self._files.run(partial(self._read_file, path, offset))
+        return await self._env.files.run(partial(self._read_file, path, offset))
 
     def _prepare(self, directory: str, size_bytes: int) -> None:
         """Make a folder for copies of so many bytes together."""
         try:
-            self._disk.mkdir(directory)
-            require_room(self._disk, directory, size_bytes)
+            self._env.disk.mkdir(directory)
+            require_room(self._env.disk, directory, size_bytes)
         except OSError as error:
             raise failure(directory, error) from error
 
     def _write(
-        self, hosted: HostedDatabase, path: str, may_go_on: Callable[[], bool] = _always
+        self, hosted: HostedDatabase, path: str, may_go_on: Callable[[], bool] | None = None
     ) -> tuple[int, bytes]:
-        digest = sha256()
-        size_bytes = 0
         try:
-            directory = path.rpartition("/")[0]
-            self._disk.mkdir(directory)
-            require_room(self._disk, directory, hosted.db.size_bytes)
-            file = self._disk.open(path, create=True)
-
-            def write(chunk: bytes) -> None:
-                nonlocal size_bytes
-                if not may_go_on():
-                    raise TooManyRequests
-                file.pwrite(chunk, size_bytes)
-                digest.update(chunk)
-                size_bytes += len(chunk)
-                keep_pace(file, size_bytes, len(chunk))
-
-            try:
-                hosted.db.copy_image(write, CHUNK_BYTES)
-            finally:
-                file.close()
+            self._env.disk.mkdir(path.rpartition("/")[0])
+            return copy_database_file(hosted.db, self._env.disk, path, CHUNK_BYTES, may_go_on)
         except OSError as error:
             raise failure(path, error) from error
-        return size_bytes, digest.digest()
 
     def _read_file(self, path: str, offset: int) -> bytes:
         try:
-            file = self._disk.open(path)
-            try:
+            with closing(self._env.disk.open(path)) as file:
                 return file.pread(CHUNK_BYTES, offset)
-            finally:
-                file.close()
         except OSError as error:
             raise DiskFailed(path=path, detail=str(error)) from error
 
     def _remove(self, path: str) -> None:
         """Remove a copy, or a folder of them."""
         try:
-            if not self._disk.exists(path):
+            if not self._env.disk.exists(path):
                 return
             try:
-                self._disk.rmtree(path)
+                self._env.disk.rmtree(path)
             except NotADirectoryError:
-                self._disk.unlink(path)
+                self._env.disk.unlink(path)
         except OSError as error:
             if error.errno not in NO_ROOM:  # otherwise the next start deletes it
                 raise DiskFailed(path=path, detail=str(error)) from error

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from dqlite_py.errors import BadLeaderTransferee, NotLeader, RequestTimeout
 from dqlite_py.peers.contract import FeatureVersion
@@ -14,13 +14,11 @@ from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.membership import Membership
-from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.reachability import PATIENCE_S, Neighbours
-from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.space import SpaceReport
-from dqlite_py.seams import Clock
 
 _ALL_FULL_PAUSE_S: Final = 60.0  # between handovers: a used-up quota shows in no report
 _STANDS_STILL_S: Final = 3.0  # less than a request waits for consensus
@@ -31,24 +29,22 @@ class FullLeader:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         raw: RawNode,
         driver: Driver,
         checkpointer: Checkpointer,
         databases: DatabaseSet,
         membership: Membership,
         reports: Callable[[], Mapping[int, SpaceReport]],
-        clock: Clock,
-        tasks: OwnedTasks,
     ) -> None:
         """``reports`` returns what is known of each member's free space."""
+        self._env = env
         self._raw = raw
         self._driver = driver
         self._reports = reports
         self._checkpointer = checkpointer
         self._databases = databases
         self._membership = membership
-        self._clock = clock
-        self._tasks = tasks
         self._tried_s = -math.inf
 
     def check(self) -> None:
@@ -65,9 +61,9 @@ class FullLeader:
             pause_s = _ALL_FULL_PAUSE_S
         else:
             return
-        if self._clock.now_s() - self._tried_s >= pause_s:
-            self._tried_s = self._clock.now_s()
-            self._tasks.spawn(self._hand_over())
+        if self._env.clock.now_s() - self._tried_s >= pause_s:
+            self._tried_s = self._env.clock.now_s()
+            self._env.tasks.spawn(self._hand_over())
 
     def _without_space(self) -> set[int]:
         return {key for key, report in self._reports().items() if report.available_bytes <= 0}
@@ -85,36 +81,26 @@ class StandingDisk:
     """
 
     def __init__(
-        self,
-        raw: RawNode,
-        applied: AppliedIndex,
-        room: asyncio.Event,
-        membership: Membership,
-        clock: Clock,
-        tasks: OwnedTasks,
-        warn: Callable[[str, dict[str, Any]], None],
+        self, env: ReplicaEnv, raw: RawNode, room: asyncio.Event, membership: Membership
     ) -> None:
+        self._env = env
         self._raw = raw
-        self._applied = applied
         self._room = room
         self._membership = membership
-        self._clock = clock
-        self._tasks = tasks
-        self._warn = warn
         self._written = 0
         self._since_s = 0.0
 
     def check(self) -> None:
         """Look whether the log grows if it should; to be called every tick."""
-        raw, now_s = self._raw, self._clock.now_s()
+        raw, now_s = self._raw, self._env.clock.now_s()
         written = raw.stable_commit
         is_behind = raw.role is Role.LEADER and written == self._written < raw.commit
-        if not is_behind or (self._room.is_set() and self._applied.index == raw.commit):
+        if not is_behind or (self._room.is_set() and self._env.applied.index == raw.commit):
             self._written, self._since_s = written, now_s
         elif now_s - self._since_s >= _STANDS_STILL_S:
             self._since_s = now_s  # whoever is asked may not be able to
-            self._warn("the disk of the leader stands still", {"log_ends": written})
-            self._tasks.spawn(self._lead_elsewhere())
+            self._env.warn("the disk of the leader stands still", {"log_ends": written})
+            self._env.tasks.spawn(self._lead_elsewhere())
 
     async def _lead_elsewhere(self) -> None:
         await self._membership.lead_elsewhere(0)
@@ -130,31 +116,27 @@ class UnansweredLeader:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         neighbours: Neighbours,
         leadership: Leadership,
         membership: Membership,
-        tasks: OwnedTasks,
-        clock: Clock,
-        report: Callable[[str, dict[str, Any]], None],
     ) -> None:
+        self._env = env
         self._neighbours = neighbours
         self._leadership = leadership
         self._membership = membership
-        self._tasks = tasks
-        self._clock = clock
-        self._report = report
         self._since_s: dict[int, float] = {}
         self._helped: set[int] = set()  # once each: another leader may have moved as well
 
     def check(self) -> None:
         """Look whether there is such a member; to be called every tick."""
         deaf = self._unanswering() if self._leadership.serving else set()
-        now_s = self._clock.now_s()
+        now_s = self._env.clock.now_s()
         self._since_s = {one: self._since_s.get(one, now_s) for one in deaf}
         for member_id, since_s in self._since_s.items():
             if now_s - since_s >= PATIENCE_S and member_id not in self._helped:
                 self._helped.add(member_id)
-                self._tasks.spawn(self._step_aside(member_id))
+                self._env.tasks.spawn(self._step_aside(member_id))
                 return
 
     def _unanswering(self) -> set[int]:
@@ -176,7 +158,7 @@ class UnansweredLeader:
         ]
         if not heirs:
             return
-        self._report(
+        self._env.report(
             "leadership is offered: a member of an older version can not answer this one",
             {"peer": f"{member_id:x}"},
         )

@@ -9,11 +9,11 @@ it was: a member that does not know the call refuses it, and the next one is ask
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from contextlib import closing
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
-from typing import Any, Final
+from typing import Final
 
 import msgpack
 
@@ -33,6 +33,7 @@ from dqlite_py.errors import (
     SnapshotDamaged,
 )
 from dqlite_py.journal.base_index import BaseIndex
+from dqlite_py.journal.datadir import REPAIR_DIRECTORY
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
@@ -40,20 +41,17 @@ from dqlite_py.records import dataclass
 from dqlite_py.replica.applier import Applier
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.contract import DatabaseCopy
-from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.export import Exporter
 from dqlite_py.replica.file_copy import failure, keep_pace
 from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.membership import Membership
-from dqlite_py.replica.owned_tasks import OwnedTasks
-from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.space import require_room
 from dqlite_py.replica.state_changes import StateChanges
-from dqlite_py.seams import Clock, Disk, Worker
 from dqlite_py.vfs.sums import ImageSums
 
 _COPY_S: Final = 600.0  # within which another member has copied a database for us
@@ -70,19 +68,10 @@ _AGAIN_S: Final = 600.0  # what SQLite does not understand again so soon is no d
 class CopiesForMembers:
     """Serves one database of this member, as it is in its file, to another. Event loop only."""
 
-    def __init__(
-        self,
-        databases: DatabaseSet,
-        applied: AppliedIndex,
-        exporter: Exporter,
-        clock: Clock,
-        tasks: OwnedTasks,
-    ) -> None:
+    def __init__(self, env: ReplicaEnv, databases: DatabaseSet, exporter: Exporter) -> None:
+        self._env = env
         self._databases = databases
-        self._applied = applied
         self._exporter = exporter
-        self._clock = clock
-        self._tasks = tasks
         self._open: dict[int, tuple[DatabaseCopy, float]] = {}  # and when it was last asked for
         self._number = 0
 
@@ -95,7 +84,7 @@ class CopiesForMembers:
         creation_index, index = msgpack.unpackb(payload)
         try:
             async with asyncio.timeout(_LEVEL_S):
-                await self._applied.wait(index)
+                await self._env.applied.wait(index)
         except TimeoutError:
             raise RequestTimeout from None
 
@@ -106,13 +95,13 @@ class CopiesForMembers:
             return hosted
 
         try:
-            with self._tasks.stopping():
+            with self._env.tasks.stopping():
                 copy = await self._exporter.copy(find, for_member=True)
         except CorruptFile as error:
             raise SnapshotDamaged(detail=str(error)) from error
         self._number += 1
-        self._open[self._number] = copy, self._clock.now_s()
-        self._tasks.spawn(self._forget_unused(self._number))
+        self._open[self._number] = copy, self._env.clock.now_s()
+        self._env.tasks.spawn(self._forget_unused(self._number))
         answer = [self._number, copy.index, copy.last_frames, copy.size_bytes, copy.sha256]
         packed: bytes = msgpack.packb(answer)
         return packed
@@ -123,7 +112,7 @@ class CopiesForMembers:
         if number not in self._open:
             raise PeerFailed(detail="the copy has been given up")
         copy = self._open[number][0]
-        self._open[number] = copy, self._clock.now_s()
+        self._open[number] = copy, self._env.clock.now_s()
         if offset < copy.size_bytes:
             return await copy.read(offset)
         self._close(number)
@@ -132,7 +121,7 @@ class CopiesForMembers:
     async def _forget_unused(self, number: int) -> None:
         while number in self._open:
             await asyncio.sleep(_UNUSED_S / 2)
-            if number in self._open and self._clock.now_s() - self._open[number][1] > _UNUSED_S:
+            if number in self._open and self._env.clock.now_s() - self._open[number][1] > _UNUSED_S:
                 self._close(number)
 
     def _close(self, number: int) -> None:
@@ -153,10 +142,10 @@ class Healer:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         raw: RawNode,
         storage: RaftStorage,
         databases: DatabaseSet,
-        applied: AppliedIndex,
         applier: Applier,
         changes: StateChanges,
         checkpointer: Checkpointer,
@@ -164,19 +153,12 @@ class Healer:
         membership: Membership,
         driver: Driver,
         transport: PeerTransport,
-        disk: Disk,
-        files: Worker,
-        clock: Clock,
-        tasks: OwnedTasks,
-        counters: ReplicaCounters,
-        warn: Callable[[str, dict[str, Any]], None],
-        directory: str,
     ) -> None:
         """``disk`` has the database files; ``directory`` is for those that are on their way."""
+        self._env = env
         self._raw = raw
         self._storage = storage
         self._databases = databases
-        self._applied = applied
         self._applier = applier
         self._changes = changes
         self._checkpointer = checkpointer
@@ -184,13 +166,7 @@ class Healer:
         self._membership = membership
         self._driver = driver
         self._transport = transport
-        self._disk = disk
-        self._files = files
-        self._clock = clock
-        self._tasks = tasks
-        self._counters = counters
-        self._warn = warn
-        self._directory = directory
+        self._directory = f"{env.directory}/{REPAIR_DIRECTORY}"
         self._healed_s: dict[int, float] = {}  # by creation index
         self._handing_over = asyncio.Lock()
 
@@ -204,17 +180,17 @@ class Healer:
             return True
         number = hosted.record.creation_index
         healed_s = self._healed_s.get(number)
-        if not page and healed_s is not None and self._clock.now_s() - healed_s < _AGAIN_S:
+        if not page and healed_s is not None and self._env.clock.now_s() - healed_s < _AGAIN_S:
             return False
         first = not hosted.damage.pages
         hosted.damage.pages.add(page)
-        self._counters.damaged_pages += 1
+        self._env.counters.damaged_pages += 1
         fields = {"file": error.path, "database": hosted.record.name, "page": page}
-        self._warn("database file damaged", fields | {"detail": error.detail})
+        self._env.warn("database file damaged", fields | {"detail": error.detail})
         if first:
-            index = self._applied.index + 1
+            index = self._env.applied.index + 1
             hosted.damage.kept_from = min([index, *(hosted.unfinished or ())])
-            self._tasks.spawn(self._heal(hosted, error, hosted.db.size_bytes))
+            self._env.tasks.spawn(self._heal(hosted, error, hosted.db.size_bytes))
         return True
 
     async def _lead_elsewhere(self, asked: set[int]) -> bool:
@@ -244,7 +220,7 @@ class Healer:
 
     async def _heal(self, hosted: HostedDatabase, error: CorruptFile, size_bytes: int) -> None:
         told, unsound = "", set[int]()  # members that have no whole file either
-        self._tasks.spawn(self._stay_behind(hosted))
+        self._env.tasks.spawn(self._stay_behind(hosted))
         while hosted in self._databases.hosted:
             await self._lead_elsewhere(set())
             # The leader last: no checkpoint runs while it copies, and its writes may have to wait.
@@ -271,16 +247,16 @@ class Healer:
                     "one: restore the cluster from a snapshot (docs/recovery.md)"
                 )
                 hosted.stays_damaged()
-                return self._tasks.fail(NoSoundCopy(reason=reason))
+                return self._env.tasks.fail(NoSoundCopy(reason=reason))
             reason = "; ".join(map(str, refusals))
             if reason != told:
-                self._warn("no other member gives a copy yet", {"reason": reason})
+                self._env.warn("no other member gives a copy yet", {"reason": reason})
                 told = reason
             await asyncio.sleep(_RETRY_S)
         return await self._clean_up(hosted)
 
     async def _clean_up(self, hosted: HostedDatabase) -> None:
-        await when_space_allows(lambda: self._files.run(partial(self._remove, hosted)))
+        await when_space_allows(lambda: self._env.files.run(partial(self._remove, hosted)))
 
     def _waits_for_us(self, member_id: int) -> bool:
         """Whether a member needs a snapshot that this leader can not make."""
@@ -295,14 +271,14 @@ class Healer:
         record, call = hosted.record, self._transport.call
         path = f"{self._directory}/{record.file_name}"
         # First, for the other one would copy all of it, and again and again.
-        await self._files.run(partial(self._prepare, path, about_bytes))
-        question = msgpack.packb([record.creation_index, self._applied.index])
+        await self._env.files.run(partial(self._prepare, path, about_bytes))
+        question = msgpack.packb([record.creation_index, self._env.applied.index])
         answer = await call(member_id, "copy.begin", question, _COPY_S)
         number, index, last_frames, size_bytes, digest = msgpack.unpackb(answer)
         received = Received(
             path, BaseIndex(index=index, last_frames=last_frames), ImageSums(record.page_size)
         )
-        await self._files.run(partial(self._prepare, path, size_bytes))
+        await self._env.files.run(partial(self._prepare, path, size_bytes))
         offset, found = 0, sha256()
         while True:
             question = msgpack.packb([number, offset])
@@ -310,45 +286,45 @@ class Healer:
             if not data:
                 break
             found.update(data)
-            await self._files.run(partial(self._write, received, data, offset))
+            await self._env.files.run(partial(self._write, received, data, offset))
             offset += len(data)
         if offset != size_bytes or found.digest() != digest:
             raise PeerFailed(detail=f"the copy of {record.name} has another SHA-256")
-        await self._files.run(partial(self._sync, path))
+        await self._env.files.run(partial(self._sync, path))
         return received
 
     def _prepare(self, path: str, size_bytes: int) -> None:
-        self._disk.mkdir(self._directory)
-        if self._disk.exists(path):
-            self._disk.unlink(path)
+        self._env.file_disk.mkdir(self._directory)
+        if self._env.file_disk.exists(path):
+            self._env.file_disk.unlink(path)
         try:
             self._make_room(size_bytes)
         except OSError as error:
             raise failure(path, error) from error
-        self._disk.open(path, create=True).close()
+        self._env.file_disk.open(path, create=True).close()
 
     def _make_room(self, size_bytes: int) -> None:
         """Give up damaged files that were kept, the oldest first, where a copy needs their room."""
         folder = self._databases.damaged_directory
-        kept = self._disk.listdir(folder) if self._disk.exists(folder) else []
+        kept = self._env.file_disk.listdir(folder) if self._env.file_disk.exists(folder) else []
         while True:
             try:
-                require_room(self._disk, self._directory, size_bytes)
+                require_room(self._env.file_disk, self._directory, size_bytes)
             except OSError:
                 if not kept:
                     raise
-                self._disk.unlink(f"{folder}/{kept.pop(0)}")
+                self._env.file_disk.unlink(f"{folder}/{kept.pop(0)}")
             else:
                 return
 
     def _remove(self, hosted: HostedDatabase) -> None:
         """Remove what has come for a database that is no more."""
         path = f"{self._directory}/{hosted.record.file_name}"
-        if self._disk.exists(path):
-            self._disk.unlink(path)
+        if self._env.file_disk.exists(path):
+            self._env.file_disk.unlink(path)
 
     def _write(self, received: Received, data: bytes, offset: int) -> None:
-        file = self._disk.open(received.path)
+        file = self._env.file_disk.open(received.path)
         try:
             file.pwrite(data, offset)
             keep_pace(file, offset + len(data), len(data))
@@ -359,12 +335,9 @@ class Healer:
         received.image.add(data)
 
     def _sync(self, path: str) -> None:
-        file = self._disk.open(path)
-        try:
+        with closing(self._env.file_disk.open(path)) as file:
             file.fdatasync()
-        finally:
-            file.close()
-        self._disk.sync_dir(self._directory)
+        self._env.file_disk.sync_dir(self._directory)
 
     # --- putting it in place ----------------------------------------------------------------
     async def _replace(self, hosted: HostedDatabase, received: Received) -> None:
@@ -373,15 +346,15 @@ class Healer:
         To the log the file is one into which a checkpoint has just been written. So a crash at any
         moment leaves what a crash in a checkpoint leaves.
         """
-        await self._applied.wait(received.base.index)
-        async with self._checkpointer.lock, self._applied.lock:
+        await self._env.applied.wait(received.base.index)
+        async with self._checkpointer.lock, self._env.applied.lock:
             if hosted not in self._databases.hosted:
                 return  # dropped, or a snapshot has replaced everything
-            await self._driver.make_commit_durable(self._applied.index)
+            await self._driver.make_commit_durable(self._env.applied.index)
             self._leadership.replacing(hosted)
             await hosted.rolled_back()
             await hosted.close()
-            when = datetime.fromtimestamp(self._clock.wall_s(), UTC)
+            when = datetime.fromtimestamp(self._env.clock.wall_s(), UTC)
             stamp = when.strftime("%Y%m%dT%H%M%SZ")
             fresh = await self._databases.exchange(
                 hosted, received.path, received.base, received.image.sums, stamp
@@ -389,6 +362,6 @@ class Healer:
             await self._applier.bring_up(fresh, hosted.damage.kept_from)
             # What this member has proposed, if it leads, was made on the state before.
             await self._changes.open(fresh, self._raw.last_index)
-            self._healed_s[hosted.record.creation_index] = self._clock.now_s()
-        self._counters.healed_databases += 1
-        self._warn("database file replaced", {"database": hosted.record.name})
+            self._healed_s[hosted.record.creation_index] = self._env.clock.now_s()
+        self._env.counters.healed_databases += 1
+        self._env.warn("database file replaced", {"database": hosted.record.name})

@@ -38,6 +38,7 @@ from dqlite_py.replica.read_turns import Attempts, ReadTurns
 from dqlite_py.replica.unfinished import ReceivedParts
 from dqlite_py.seams import Worker, Workers
 from dqlite_py.sqlite.database import Database, Position
+from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.sqlite.readers import Stop
 from dqlite_py.vfs import frames
 
@@ -585,7 +586,7 @@ class HostedDatabase:
     async def read_problems(self) -> list[str]:
         """Return what SQLite's integrity check complains about."""
         await self.wake()
-        return await self._turns.run(lambda _stop: self.db.integrity_check())
+        return await self._turns.run(lambda _stop: self.db.read(database_problems))
 
     async def check_pages(self, first: int, count: int) -> int:
         """Look at pages of the file, see ``Database.check_pages``; no checkpoint may run meanwhile.

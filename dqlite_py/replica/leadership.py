@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
 
 from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.raft import RawNode, Role
@@ -20,15 +19,13 @@ from dqlite_py.replica.catalog import PRIMARY
 from dqlite_py.replica.contract import LeadershipListener
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.format_gate import FormatGate
 from dqlite_py.replica.hosted import HostedDatabase
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.pipeline import Pipeline
 from dqlite_py.replica.reachability import Neighbours
-from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
+from dqlite_py.replica.read_index import ReadBarrier
 from dqlite_py.replica.space_ledger import SpaceLedger
-from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import Database
 
 
@@ -48,32 +45,23 @@ class Leadership:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         raw: RawNode,
         driver: Driver,
         databases: DatabaseSet,
-        applied: AppliedIndex,
         barrier: ReadBarrier,
-        tasks: OwnedTasks,
-        clock: Clock,
-        limits: ReplicaLimits,
-        report: Callable[[str, dict[str, Any]], None],
-        neighbours: Callable[[], Neighbours],
+        neighbours: Neighbours,
         ledger: SpaceLedger,
     ) -> None:
-        """``neighbours`` are asked which versions of the peer protocol the members speak."""
+        self._env = env
         self._raw = raw
         self._driver = driver
         self._databases = databases
-        self._applied = applied
         self._barrier = barrier
-        self._tasks = tasks
-        self._clock = clock
-        self._limits = limits
-        self._report = report
         self._neighbours = neighbours
         self._ledger = ledger
-        self._transaction_bytes = limits.entry_frames_bytes_max
-        self.deltas_gate = FormatGate(limits.deltas_after_s)
+        self._transaction_bytes = env.limits.entry_frames_bytes_max
+        self.deltas_gate = FormatGate(env.limits.deltas_after_s)
         self.stamper = driver.stamper
         self._joining_index = 0  # of the last addition of a member that was proposed in this term
         self.pipeline: Pipeline | None = None  # the primary database's
@@ -101,7 +89,7 @@ class Leadership:
 
         An upgrade may be taken back for a while: until then no leader logs deltas or stamps.
         """
-        limits, neighbours = self._limits, self._neighbours()
+        limits, neighbours = self._env.limits, self._neighbours
         version = neighbours.spoken_by_all()
         most = (
             limits.transaction_frames_bytes_max
@@ -109,7 +97,7 @@ class Leadership:
             else 0
         )
         self._transaction_bytes = max(limits.entry_frames_bytes_max, most)
-        now_s = self._clock.now_s()
+        now_s = self._env.clock.now_s()
         self.deltas_gate.update(
             now_s,
             all_read=limits.deltas and version >= FeatureVersion.PAGE_DELTAS,
@@ -119,7 +107,7 @@ class Leadership:
         all_read = version >= FeatureVersion.WALL_CLOCKS or self.stamper.covers_members
         self.stamper.gate.update(
             now_s,
-            all_read=all_read and self._applied.index >= self._joining_index,
+            all_read=all_read and self._env.applied.index >= self._joining_index,
             has_older=neighbours.has_older_than(FeatureVersion.WALL_CLOCKS),
         )
 
@@ -171,17 +159,14 @@ class Leadership:
         Nothing is executed in it before ``start_index`` is applied.
         """
         pipeline = Pipeline(
+            self._env,
             hosted,
-            self._limits,
-            self._clock,
             self._driver,
             self._barrier,
             self._databases.primary_room if hosted.machine.remembers else self._databases.room,
-            self._tasks,
             self.speculation_failed,
             self.transaction_bytes,
             self.deltas,
-            self._applied,
             self._ledger,
         )
         number = hosted.record.creation_index
@@ -248,11 +233,11 @@ class Leadership:
             self._seen = seen
             self._moved()
             leader = f"{raw.leader_id:x}" if raw.leader_id else "none"
-            self._report("raft", {"term": raw.term, "leader": leader})
+            self._env.report("raft", {"term": raw.term, "leader": leader})
         leads = raw.role is Role.LEADER
         if self.term and (not leads or raw.term != self.term):
             self.stop()
-        if leads and not self.term and self._applied.index >= raw.term_start_index:
+        if leads and not self.term and self._env.applied.index >= raw.term_start_index:
             self._start_term()
             for seat in self._seats.values():
                 seat.start_index = raw.term_start_index
@@ -272,7 +257,7 @@ class Leadership:
 
     def _create_primary(self) -> bool:
         """Propose the primary database's creation; whether the proposal was taken."""
-        page_size = self._limits.page_size
+        page_size = self._env.limits.page_size
         data = entries.encode_create(PRIMARY, page_size, Database.create_genesis(page_size))
         self.deltas_gate.has_begun = self.stamper.gate.has_begun = True
         self.versions_changed()
@@ -287,7 +272,7 @@ class Leadership:
             hosted = seat.hosted
             if hosted.rolling_back or not hosted.sql_open or hosted.damage.pages:
                 continue
-            if self._applied.index < seat.start_index:
+            if self._env.applied.index < seat.start_index:
                 continue
             del self.resting[number]
             primary = seat.pipeline is self.pipeline
@@ -332,7 +317,7 @@ class Leadership:
         speculative = pipeline.stop() or discard or bool(hosted.speculation)
         if speculative and not hosted.rolling_back:
             hosted.begin_rollback()
-            self._tasks.spawn(self._roll_back(hosted))
+            self._env.tasks.spawn(self._roll_back(hosted))
         if was_serving:
             for listener in self._listeners:
                 listener.leadership_stopped()

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final
 
 from dqlite_py.errors import DiskFull
 from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.full_disk import SPACE_RETRY_S
-from dqlite_py.replica.owned_tasks import OwnedTasks
-from dqlite_py.seams import Worker
 
 _STEP_PAUSE_S: Final = 0.01
 
@@ -18,17 +17,9 @@ _STEP_PAUSE_S: Final = 0.01
 class NextSegment:
     """Zeroes the log's next segment ahead of its use, in small steps, and refills the reserve."""
 
-    def __init__(
-        self,
-        storage: RaftStorage,
-        files: Worker,
-        tasks: OwnedTasks,
-        warn: Callable[[str, dict[str, Any]], None],
-    ) -> None:
+    def __init__(self, env: ReplicaEnv, storage: RaftStorage) -> None:
+        self._env = env
         self._storage = storage
-        self._files = files
-        self._tasks = tasks
-        self._warn = warn
         self._grows = False
         self.lacks_space = False  # for the segment or for the reserve
 
@@ -36,7 +27,7 @@ class NextSegment:
         """Begin if either is missing; to be called every tick."""
         if not self._grows and not (self._storage.has_spare() and self._storage.reserve.is_whole):
             self._grows = True
-            self._tasks.spawn(self._grow())
+            self._env.tasks.spawn(self._grow())
 
     async def _grow(self) -> None:
         refilled = self._storage.reserve.is_whole or await self._has_space(self._refill)
@@ -45,17 +36,17 @@ class NextSegment:
             await asyncio.sleep(SPACE_RETRY_S)
         elif self.lacks_space:
             self.lacks_space = False
-            self._warn("the reserve of disk space is complete again", {})
+            self._env.warn("the reserve of disk space is complete again", {})
         self._grows = False
 
     async def _refill(self) -> None:
-        await self._files.run(self._storage.reserve.refill)
+        await self._env.files.run(self._storage.reserve.refill)
 
     async def _prepare(self) -> None:
-        more = await self._files.run(self._storage.prepare)
+        more = await self._env.files.run(self._storage.prepare)
         while more:
             await asyncio.sleep(_STEP_PAUSE_S)
-            more = await self._files.run(self._storage.prepare)
+            more = await self._env.files.run(self._storage.prepare)
 
     async def _has_space(self, allocate: Callable[[], Awaitable[None]]) -> bool:
         try:
@@ -65,6 +56,6 @@ class NextSegment:
                 self.lacks_space = True
                 remedy = "free some space, or drop a database; no restart is needed"
                 fields = {"path": error.path, "detail": error.detail, "remedy": remedy}
-                self._warn("the disk is full; this member runs on its reserve", fields)
+                self._env.warn("the disk is full; this member runs on its reserve", fields)
             return False
         return True

@@ -29,12 +29,11 @@ from dqlite_py.errors import (
 )
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import ConfChange, ConfChangeKind, ProposalDropped, RawNode, Role
-from dqlite_py.replica.catalog import Catalog, CatalogHistory
+from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.leadership import Leadership
-from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.member_changes import (
     LACKS,
     UNKNOWN,
@@ -45,7 +44,6 @@ from dqlite_py.replica.member_changes import (
     check_remove,
     encode_context,
 )
-from dqlite_py.seams import Clock, Random
 
 _REQUEST_ID_BYTES = 16
 _LOOKS_A_TICK = 10  # while something is waited for
@@ -56,33 +54,23 @@ class Membership:
 
     def __init__(
         self,
-        member_id: int,
+        env: ReplicaEnv,
         raw: RawNode,
         driver: Driver,
         leadership: Leadership,
-        history: CatalogHistory,
         transport: PeerTransport,
-        clock: Clock,
-        limits: ReplicaLimits,
-        random: Random,
-        counters: ReplicaCounters,
     ) -> None:
-        self._counters = counters
-        self._member_id = member_id
+        self._env = env
         self._raw = raw
-        self._limits = limits
-        self._random = random
         self._driver = driver
         self._leadership = leadership
-        self._history = history
         self._transport = transport
-        self._clock = clock
         self._turn = asyncio.Lock()
         self._waiting: dict[bytes, asyncio.Future[None]] = {}
         self.witness_covers: bool | None = True  # as it has said last, None: unknown
 
     def _catalog(self) -> Catalog:
-        return self._history.latest.catalog
+        return self._env.history.latest.catalog
 
     async def add(self, member: Member, token_id: str) -> Member:
         """Add ``member`` as a learner; return its record.
@@ -92,7 +80,7 @@ class Membership:
         newcomer = as_newcomer(member)
 
         def check() -> Member:
-            check_add(self._catalog(), newcomer, self._limits.learners_max)
+            check_add(self._catalog(), newcomer, self._env.limits.learners_max)
             if not member.is_learner:
                 self._check_healthy()
             return newcomer
@@ -114,7 +102,7 @@ class Membership:
 
         def check() -> None:
             check_remove(self._catalog(), member_id, there)
-            if member_id == self._member_id:
+            if member_id == self._env.member_id:
                 self._hand_over(there)
                 raise NotLeader
 
@@ -129,7 +117,7 @@ class Membership:
 
         await self._catch_up(member_id)
         await self._change(ConfChangeKind.ADD_NODE, member_id, check, "")
-        self._counters.promotions += 1
+        self._env.counters.promotions += 1
 
     async def update(self, member_id: int, change: Callable[[Member], Member]) -> None:
         """Replace a member's record by ``change(record)``."""
@@ -169,7 +157,7 @@ class Membership:
 
         Who has lost power stays connected for seconds, and must not be counted on.
         """
-        heard = {self._member_id}
+        heard = {self._env.member_id}
         rest = {m.id for m in self._catalog().members if not m.is_learner} - {leaving}
 
         def clear() -> bool:
@@ -188,7 +176,7 @@ class Membership:
         for _ in range(_LOOKS_A_TICK * self._raw.election_tick):
             if condition():
                 return True
-            await asyncio.sleep(self._limits.tick_interval_s / _LOOKS_A_TICK)
+            await asyncio.sleep(self._env.limits.tick_interval_s / _LOOKS_A_TICK)
         return condition()
 
     async def serve_held(self, payload: bytes) -> bytes:
@@ -200,7 +188,7 @@ class Membership:
         if self._raw.role is not Role.LEADER:
             raise NotLeader
         self.witness_covers = None if payload == UNKNOWN else payload != LACKS
-        servers = self.other_servers() | {self._member_id}
+        servers = self.other_servers() | {self._env.member_id}
         progress, commit = self._raw.progress, self._raw.commit
         held: bytes = msgpack.packb(
             [[i, min(progress[i].match, commit)] for i in servers if i in progress]
@@ -210,7 +198,7 @@ class Membership:
     def other_servers(self) -> set[int]:
         """Return the other members that have databases."""
         members = self._catalog().members
-        return {m.id for m in members if not m.is_witness and m.id != self._member_id}
+        return {m.id for m in members if not m.is_witness and m.id != self._env.member_id}
 
     def _hand_over(self, there: Callable[[int], bool]) -> None:
         """Begin to transfer leadership to the voter that has most of the log."""
@@ -219,7 +207,7 @@ class Membership:
             for m in self._catalog().members
             if not m.is_learner
             and not m.is_witness
-            and m.id != self._member_id
+            and m.id != self._env.member_id
             and there(m.id)
             and m.id in self._raw.progress
         ]
@@ -234,7 +222,7 @@ class Membership:
             raise UnhealthyCluster
 
     def _is_reachable(self, member_id: int) -> bool:
-        return member_id == self._member_id or member_id in self._transport.connected()
+        return member_id == self._env.member_id or member_id in self._transport.connected()
 
     async def _change(
         self,
@@ -248,7 +236,7 @@ class Membership:
             if not self._leadership.serving:
                 raise NotLeader
             member = check()
-            request_id = self._random.randbytes(_REQUEST_ID_BYTES)
+            request_id = self._env.random.randbytes(_REQUEST_ID_BYTES)
             context = encode_context(ChangeContext(request_id, member, token_id))
             done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiting[request_id] = done
@@ -262,7 +250,7 @@ class Membership:
                 if kind is ConfChangeKind.ADD_LEARNER_NODE:
                     self._leadership.member_proposed(self._raw.last_index)
                 self._driver.kick()
-                async with asyncio.timeout(self._limits.request_timeout_s):
+                async with asyncio.timeout(self._env.limits.request_timeout_s):
                     await done
             except TimeoutError:
                 raise RequestTimeout from None
@@ -293,13 +281,13 @@ class Membership:
         BadLeaderTransferee for who is no voter, or a witness, RequestTimeout when it has not
         happened in time.
         """
-        raw, limits, clock = self._raw, self._limits, self._clock
+        raw, limits, clock = self._raw, self._env.limits, self._env.clock
         if raw.role is not Role.LEADER:
             raise NotLeader
         members = self._catalog().members
         voters = [m.id for m in members if not (m.is_learner or m.is_witness)]
         if target_id == 0:
-            others = [v for v in voters if v != self._member_id and v in raw.progress]
+            others = [v for v in voters if v != self._env.member_id and v in raw.progress]
             if not others:
                 raise BadLeaderTransferee
             connected = self._transport.connected()  # writes wait for whoever is to take over
@@ -310,7 +298,7 @@ class Membership:
             target_id = max(others, key=rank)
         if target_id not in voters:
             raise BadLeaderTransferee
-        if target_id == self._member_id:
+        if target_id == self._env.member_id:
             return
         raw.transfer_leader(target_id)
         self._driver.kick()

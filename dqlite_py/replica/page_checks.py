@@ -18,12 +18,10 @@ from dqlite_py.errors import (
 )
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.contract import Session
-from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.databases import DatabaseSet
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.hosted import HostedDatabase
-from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.state_changes import StateChanges
-from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import READ_BYTES_MAX
 
 _FIRST_S = 10.0  # after the start, when everybody is busy with something else
@@ -46,29 +44,25 @@ class PageChecks:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         databases: DatabaseSet,
         changes: StateChanges,
         checkpointer: Checkpointer,
-        clock: Clock,
-        limits: ReplicaLimits,
-        counters: ReplicaCounters,
     ) -> None:
+        self._env = env
         self._databases = databases
         self._changes = changes
         self._checkpointer = checkpointer
-        self._clock = clock
-        self._limits = limits
-        self._counters = counters
 
     async def run(self) -> None:
         """Go round and round until cancelled."""
-        if not self._limits.check_bytes_per_s:
+        if not self._env.limits.check_bytes_per_s:
             return
         await self._changes.replay()
         await asyncio.sleep(_FIRST_S)
         while True:
             await self.round()
-            await asyncio.sleep(self._limits.check_pause_s)
+            await asyncio.sleep(self._env.limits.check_pause_s)
 
     async def round(self) -> None:
         """Look at all pages of all databases once."""
@@ -83,7 +77,7 @@ class PageChecks:
                     raise
             except DiskFull:
                 continue  # the checksums that were learned are stored with the next checkpoint
-        self._counters.checked_wall_s = self._clock.wall_s()
+        self._env.counters.checked_wall_s = self._env.clock.wall_s()
 
     async def _structure(self, hosted: HostedDatabase) -> None:
         """Ask SQLite whether a file makes sense before it gets checksums that it lacks."""
@@ -109,6 +103,6 @@ class PageChecks:
                     return
                 checked = await hosted.check_pages(first, pages)
             first += checked
-            self._counters.pages_checked += checked
+            self._env.counters.pages_checked += checked
             size_bytes = checked * hosted.record.page_size
-            await asyncio.sleep(size_bytes / self._limits.check_bytes_per_s)
+            await asyncio.sleep(size_bytes / self._env.limits.check_bytes_per_s)

@@ -17,13 +17,10 @@ from dqlite_py.raft import (
     RawNode,
 )
 from dqlite_py.replica import log_extent
-from dqlite_py.replica.catalog import CatalogHistory
 from dqlite_py.replica.contract import Calls
 from dqlite_py.replica.driver import Driver
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.owned_tasks import OwnedTasks
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.reachability import Absences
-from dqlite_py.seams import Clock
 
 STRANGERS_MAX = 64
 QUIET_S = 60.0
@@ -61,25 +58,17 @@ class PeerPort:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         raw: RawNode,
         driver: Driver,
-        history: CatalogHistory,
         absences: Absences,
-        tasks: OwnedTasks,
-        clock: Clock,
-        limits: ReplicaLimits,
-        report: Callable[[str, dict[str, Any]], None],
         found_at: Mapping[str, Sequence[str]],
     ) -> None:
         """``found_at`` has URLs of members, by name, beside those of the member list."""
+        self._env = env
         self._raw = raw
         self._driver = driver
-        self._history = history
         self._absences = absences
-        self._tasks = tasks
-        self._clock = clock
-        self._limits = limits
-        self._tell = report
         self._found_at = found_at
         self._members: dict[int, tuple[str, ...]] = {}
         self.on_pause = driver.take_outputs  # all that came has been handed over
@@ -106,13 +95,13 @@ class PeerPort:
         """
         members = {
             m.id: (*m.peer_urls, *self._found_at.get(m.name, ()))
-            for m in self._history.latest.catalog.members
+            for m in self._env.history.latest.catalog.members
         }
         leaving = {peer: urls for peer, urls in self._members.items() if peer not in members}
         self._members = members
         self._transport.set_peers({**leaving, **members})
         if leaving:
-            self._tasks.spawn(self._part())
+            self._env.tasks.spawn(self._part())
 
     async def _part(self) -> None:
         await asyncio.sleep(self._driver.election_timeout_s)
@@ -158,7 +147,7 @@ class PeerPort:
 
     def is_removed(self, member_id: int) -> bool:
         """Tell whether this id was a member's that has been removed."""
-        return member_id in self._history.latest.catalog.removed
+        return member_id in self._env.history.latest.catalog.removed
 
     def on_told_removed(self, member_id: int) -> None:
         """Another member knows that this one was removed while it could not hear of it."""
@@ -167,13 +156,13 @@ class PeerPort:
 
     def on_rejected(self, address: str, reason: str) -> None:
         """Somebody was turned away: one line for all that come in a row and say the same."""
-        now_s = self._clock.now_s()
+        now_s = self._env.clock.now_s()
         if self._strangers.are_news(address.rpartition(":")[0], reason, now_s):
             self._report("peer rejected", address=address, reason=reason)
 
     def on_error(self, error: BaseException) -> None:
         """A handler failed in a way it should not: this program contradicts itself."""
-        self._tasks.fail(error)
+        self._env.tasks.fail(error)
 
     def _report(self, event: str, **fields: Any) -> None:
-        self._tell(event, fields)
+        self._env.report(event, fields)

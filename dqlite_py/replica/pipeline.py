@@ -19,14 +19,12 @@ from dqlite_py.loop.answers import Answer
 from dqlite_py.replica import entries
 from dqlite_py.replica.contract import Session
 from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.hosted import HostedDatabase, Request, Speculation
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.owned_tasks import OwnedTasks
-from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
+from dqlite_py.replica.read_index import ReadBarrier
 from dqlite_py.replica.space_ledger import SpaceLedger
 from dqlite_py.replica.write_budget import budget_for
 from dqlite_py.replica.write_turns import Gathering, Turns, WriteQueue, fail, give
-from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import BatchOutcome
 from dqlite_py.vfs import frames
 
@@ -39,17 +37,14 @@ class Pipeline:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         hosted: HostedDatabase,
-        limits: ReplicaLimits,
-        clock: Clock,
         driver: Driver,
         barrier: ReadBarrier,
         room: asyncio.Event,
-        tasks: OwnedTasks,
         refused: Callable[[HostedDatabase], None],
         transaction_bytes: Callable[[], int],
         deltas: Callable[[], bool],
-        applied: AppliedIndex,
         ledger: SpaceLedger,
     ) -> None:
         """``room`` is set while the virtual WALs may grow. ``refused`` takes back what was executed
@@ -58,32 +53,32 @@ class Pipeline:
         if it can be in parts. ``deltas`` tells whether all members read them."""
         self._hosted = hosted
         self._machine = hosted.machine
-        self._limits = limits
+        self._limits = env.limits
         self._driver = driver
         self._barrier = barrier
-        self._applied = applied
+        self._applied = env.applied
         self._room = room
-        self._tasks = tasks
+        self._tasks = env.tasks
         self._refused = refused
         if self._machine.remembers:  # everybody waits for this one: its writes stay short
-            transaction_bytes = partial(int, limits.entry_frames_bytes_max)
+            transaction_bytes = partial(int, env.limits.entry_frames_bytes_max)
         self._transaction_bytes = transaction_bytes
         self._deltas = deltas
         self._ledger = ledger
-        self._budget = hosted.db.budget = budget_for(hosted, ledger, limits)
+        self._budget = hosted.db.budget = budget_for(hosted, ledger, env.limits)
         self._command_bytes = 0  # of the batch that is executing
-        self._queue = WriteQueue(limits, clock)
-        self._steps = WriteQueue(limits, clock)
+        self._queue = WriteQueue(env.limits, env.clock)
+        self._steps = WriteQueue(env.limits, env.clock)
         self._step_next = True  # commands have been executed since the last step
         self._executing: list[Request] | None = None
         self._pumping = self._nested = self._paused = False
         self.term = 0  # in which batches may be executed; 0 while this member does not lead
         self._epoch = 0
         self._opened = False
-        self._gathering = Gathering(limits, self.pump)
+        self._gathering = Gathering(env.limits, self.pump)
         self._gates = 0
-        self._batch_max = limits.batch_commands_max
-        self.turns = Turns(hosted, limits, barrier, tasks, self.pump, transaction_bytes)
+        self._batch_max = env.limits.batch_commands_max
+        self.turns = Turns(hosted, env.limits, barrier, env.tasks, self.pump, transaction_bytes)
         self._drained: list[asyncio.Future[None]] = []
         self._on_open: Callable[[], None] | None = None
 

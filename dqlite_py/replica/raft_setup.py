@@ -12,27 +12,19 @@ from dqlite_py.raft import (
     HardState,
     Snapshot,
 )
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.seams import Random
+from dqlite_py.replica.env import ReplicaEnv
 
 
-def core_config(
-    member_id: int,
-    log: LogView,
-    random: Random,
-    limits: ReplicaLimits,
-    applied: int,
-    *,
-    stands_in: bool = False,
-) -> Config:
+def core_config(env: ReplicaEnv, log: LogView, *, stands_in: bool = False) -> Config:
     """Return the settings of a member's core; those of a witness ``stands_in``."""
+    limits = env.limits
     return Config(
-        id=member_id,
+        id=env.member_id,
         storage=log,
-        random=random,
+        random=env.random,
         election_tick=limits.election_ticks,
         heartbeat_tick=1,
-        applied=applied,
+        applied=env.applied.index,
         async_storage_writes=True,
         max_size_per_message_bytes=limits.message_bytes_max,
         max_probe_bytes=16 << 10,

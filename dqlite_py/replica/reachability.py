@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from dqlite_py.peers.contract import Versions
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
 from dqlite_py.records import dataclass
-from dqlite_py.replica.catalog import Catalog, CatalogHistory
+from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
-from dqlite_py.seams import Clock
+from dqlite_py.replica.env import ReplicaEnv
 
 PATIENCE_S: Final = 3.0
 """What lasts no longer belongs to starting, stopping and electing."""
@@ -35,15 +34,8 @@ IF_HANDSHAKE_FAILS: Final = (
 class Absences:
     """The members to which no connection stands, and why; each is told once it lasts."""
 
-    def __init__(
-        self,
-        clock: Clock,
-        history: CatalogHistory,
-        warn: Callable[[str, dict[str, Any]], None],
-    ) -> None:
-        self._clock = clock
-        self._history = history
-        self._warn = warn
+    def __init__(self, env: ReplicaEnv) -> None:
+        self._env = env
         self._missing: dict[int, tuple[float, str]] = {}  # since when, and the last reason
         self._told: dict[int, tuple[str, str]] = {}  # the last reason and remedy logged
 
@@ -54,7 +46,7 @@ class Absences:
 
     def lost(self, member_id: int, reason: str) -> None:
         """There is no connection, and this is why; again when the reason changes."""
-        since_s, _ = self._missing.get(member_id, (self._clock.now_s(), ""))
+        since_s, _ = self._missing.get(member_id, (self._env.clock.now_s(), ""))
         self._missing[member_id] = since_s, reason
 
     def back(self, member_id: int) -> None:
@@ -69,9 +61,9 @@ class Absences:
         """
         if not self._missing:
             return
-        now_s = self._clock.now_s()
+        now_s = self._env.clock.now_s()
         for member_id, (since_s, reason) in list(self._missing.items()):
-            member = self._history.latest.catalog.member(member_id)
+            member = self._env.history.latest.catalog.member(member_id)
             if member is None:
                 self.back(member_id)  # it has left
             elif now_s - since_s >= PATIENCE_S:
@@ -79,7 +71,7 @@ class Absences:
                 if self._told.get(member_id) == (reason, remedy):
                     continue
                 self._told[member_id] = reason, remedy
-                self._warn(
+                self._env.warn(
                     "a member can not be reached",
                     {
                         "peer": f"{member_id:x}",
@@ -93,7 +85,7 @@ class Absences:
         """Return the advice for a missing member; a destructive step only where it applies."""
         if member_id in self._transport.listening():
             return IF_HANDSHAKE_FAILS
-        catalog = self._history.latest.catalog
+        catalog = self._env.history.latest.catalog
         voters = [one.id for one in catalog.members if not one.is_learner]
         leader = catalog.member(self._raw.leader_id)
         if sum(one not in self._missing for one in voters) <= len(voters) // 2:
@@ -110,7 +102,7 @@ class Absences:
         A reset is offered only if this member can be reset and no missing member shows a sign of
         life: a failed handshake, or a connection in the other direction.
         """
-        catalog, transport = self._history.latest.catalog, self._transport
+        catalog, transport = self._env.history.latest.catalog, self._transport
         alive = (transport.listening() | transport.inbound_members()) - transport.connected()
         if names := [_called(one) for one in catalog.members if one.id in alive]:
             return (
@@ -139,25 +131,24 @@ class Neighbours:
 
     def __init__(
         self,
-        member_id: int,
+        env: ReplicaEnv,
         raw: RawNode,
-        history: CatalogHistory,
         transport: PeerTransport,
         absences: Absences,
         spoken: Versions,
     ) -> None:
         """``spoken`` is what this member speaks of the peer protocol."""
-        self.member_id = member_id
+        self._env = env
+        self.member_id = env.member_id
         self.raw = raw
         self.transport = transport
-        self._history = history
         self._absences = absences
         self._spoken = spoken
 
     @property
     def catalog(self) -> Catalog:
         """Who is a member, as applied here."""
-        return self._history.latest.catalog
+        return self._env.history.latest.catalog
 
     def spoken_by_all(self) -> int:
         """Return the highest version of the peer protocol that all members speak, as last heard.

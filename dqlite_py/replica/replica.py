@@ -7,33 +7,22 @@ layers above see (``contract.ReplicaPort``).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
-from typing import Any, TypeVar
+from typing import TypeVar
 
-import msgpack
-
-from dqlite_py.errors import CorruptFile, Fatal, NoLeader, ReadInterrupted, RequestTimeout
+from dqlite_py.errors import CorruptFile, Fatal, NoLeader, ReadInterrupted
 from dqlite_py.peers.contract import Visits
 from dqlite_py.raft import Entry
 from dqlite_py.records import dataclass
-from dqlite_py.replica import own_pages
-from dqlite_py.replica.addresses import OwnAddresses, Whereabouts
 from dqlite_py.replica.assembly import Parts
-from dqlite_py.replica.catalog import Catalog, pack_member, unpack_member
+from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.cluster_time import Reading
 from dqlite_py.replica.contract import DatabaseCopy, LeadershipListener, Member, Session, Status
-from dqlite_py.replica.directory import Directory
 from dqlite_py.replica.export import ClusterCopy
 from dqlite_py.replica.figures import Figures
-from dqlite_py.replica.handoffs import FullLeader, StandingDisk, UnansweredLeader
 from dqlite_py.replica.hosted import HostedDatabase
-from dqlite_py.replica.log_preallocator import NextSegment
-from dqlite_py.replica.reachability import Wait
-from dqlite_py.replica.read_index import AppliedIndex
-from dqlite_py.replica.space import REPORT_CALL, SpaceReport
-from dqlite_py.replica.ticks import Ticks
+from dqlite_py.replica.space import SpaceReport
 from dqlite_py.replica.write_budget import cost_of, refusal_for
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 
@@ -57,93 +46,22 @@ class Replica:
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
         self.figures = Figures(parts)
-        self.databases = Directory(
-            parts.raw,
-            parts.databases,
-            parts.leadership,
-            parts.driver,
-            parts.router,
-            parts.applied,
-            parts.storage,
-            parts.exporter,
-            parts.tasks,
-            parts.world.workers,
-            parts.settings.limits,
-        )
-        self._meet_others(parts)
-        self._limits = parts.settings.limits
-        self._clock = parts.world.clock
-        self._applied: AppliedIndex = parts.applied
+        self.databases = parts.user_databases
+        self.addresses = parts.addresses
         self.write = parts.router.write
-        self.barrier = parts.barrier.wait
+        self.barrier: Callable[[], Awaitable[None]] = parts.barrier.wait
         self.call_leader = parts.router.call_leader
         self.register_call = parts.router.register
         self.wait_applied = parts.applied.wait
-        self._watch_disk(parts)
-        interval_s = self._limits.tick_interval_s
-        self._ticks = Ticks(parts.driver, self._clock, interval_s, parts.tasks, self._each_tick)
+        self.add_member = parts.member_calls.add_member
+        self.remove_member = parts.member_calls.remove_member
+        self.promote_member = parts.member_calls.promote_member
+        self.update_member = parts.member_calls.update_member
+        self.transfer_leadership = parts.member_calls.transfer_leadership
+        self.why_not_ready = parts.neighbours.why_not_ready
+        self._applied = parts.applied
         self._learner_in: tuple[Catalog | None, bool] = None, True
         self._in_use_bytes = 0  # of the primary database, when last looked at
-        self._serve_others(parts)
-
-    def _watch_disk(self, parts: Parts) -> None:
-        """Set up what reacts to a slow or full disk."""
-        raw, room, tasks, warn = parts.raw, parts.databases.room, parts.tasks, parts.settings.warn
-        self._next_segment = NextSegment(parts.storage, parts.files, tasks, warn)
-        self._standing_disk = StandingDisk(
-            raw, parts.applied, room, parts.membership, self._clock, tasks, warn
-        )
-        self._full_leader = FullLeader(
-            raw,
-            parts.driver,
-            parts.checkpointer,
-            parts.databases,
-            parts.membership,
-            parts.space.reports,
-            self._clock,
-            tasks,
-        )
-
-    def _serve_others(self, parts: Parts) -> None:
-        """Answer what other members ask."""
-        register = parts.router.register
-        register("member.add", self._serve_add)
-        register("member.remove", self._serve_remove)
-        register("member.promote", self._serve_promote)
-        register("member.update", self._serve_update)
-        register("leader.transfer", self._serve_transfer)
-        register("log.held", parts.membership.serve_held)
-        register(REPORT_CALL, parts.space.serve)
-        register("snapshot.begin", parts.sink.begin)
-        register("snapshot.chunk", parts.sink.chunk)
-        register(own_pages.CALL, parts.sink.own)
-        register("snapshot.finish", parts.sink.finish)
-        register("copy.begin", parts.copies.begin)
-        register("copy.piece", parts.copies.piece)
-
-    def _meet_others(self, parts: Parts) -> None:
-        """Set up what finds the other members, and lets them find this one."""
-        world, settings = parts.world, parts.settings
-        self._neighbours = parts.neighbours
-        self.addresses = OwnAddresses(
-            settings.peer_urls,
-            parts.folder,
-            world.disk,
-            parts.files,
-            self._neighbours,
-            parts.router,
-            world.clock,
-            settings.limits.request_timeout_s,
-        )
-        self._unanswered = UnansweredLeader(
-            self._neighbours,
-            parts.leadership,
-            parts.membership,
-            parts.tasks,
-            world.clock,
-            settings.report,
-        )
-        self._whereabouts = Whereabouts(parts.transport, parts.router)
 
     # --- life -------------------------------------------------------------------------------
     async def run(self, listening: Callable[[], None] | None = None) -> None:
@@ -160,8 +78,8 @@ class Replica:
                 tasks.create_task(parts.snapshots.run())
                 tasks.create_task(parts.page_checks.run())
                 tasks.create_task(parts.transport.run(listening))
-                tasks.create_task(self._whereabouts.run())
-                tasks.create_task(self._ticks.run())
+                tasks.create_task(parts.whereabouts.run())
+                tasks.create_task(parts.ticks.run())
                 tasks.create_task(parts.tasks.failure())
                 await parts.changes.check_replayed()
                 if parts.raw.conf_state.voters == (self.member_id,):
@@ -175,21 +93,6 @@ class Replica:
             parts.barrier.fail(NoLeader())
             parts.leadership.stop()
 
-    def _each_tick(self, late: bool) -> None:
-        parts = self._parts
-        if late and self.is_leader:
-            parts.counters.ticks_late += 1
-        parts.barrier.check()
-        parts.absences.check()
-        parts.distances.check()
-        parts.stamper.read_time()
-        self._unanswered.check()
-        parts.leadership.expire()
-        parts.space.check()
-        self._next_segment.check()
-        self._standing_disk.check()
-        self._full_leader.check()
-
     async def ready(self) -> None:
         """Return when the primary database is open here."""
         await self._parts.databases.primary_open.wait()
@@ -201,9 +104,9 @@ class Replica:
             if hosted.rolling_back:
                 await hosted.finish_rollback()
         await parts.databases.close()
-        await parts.log_worker.run(parts.storage.close)
-        parts.log_worker.close()
-        parts.files.close()
+        await parts.env.log_worker.run(parts.storage.close)
+        parts.env.log_worker.close()
+        parts.env.files.close()
 
     async def removed(self) -> None:
         """Return when this member has been removed from the cluster."""
@@ -330,11 +233,11 @@ class Replica:
         version may be put back at any time, so ask each time, and log nothing that it can not read
         before the number has risen for good (CONTRIBUTING.md, Versions).
         """
-        return self._neighbours.spoken_by_all()
+        return self._parts.neighbours.spoken_by_all()
 
     def members_before(self, version: int) -> list[Member]:
         """Return who does not speak this version of the peer protocol, as last heard."""
-        return self._neighbours.members_before(version)
+        return self._parts.neighbours.members_before(version)
 
     def disk_space(self) -> SpaceReport:
         """Return the state of this member's disk. Raises DiskFailed."""
@@ -348,7 +251,9 @@ class Replica:
     async def require_space(self, size_bytes: int) -> None:
         """On the leader: raise StatementError unless a database of this size fits everywhere."""
         await self._parts.space.refresh()
-        cost = cost_of(size_bytes, size_bytes, self._limits.undivided_frames_bytes_max)
+        cost = cost_of(
+            size_bytes, size_bytes, self._parts.settings.limits.undivided_frames_bytes_max
+        )
         shortage = self._parts.ledger.shortage(cost, lambda floors: floors.sql_bytes)
         if shortage is not None:
             raise refusal_for(shortage)
@@ -475,102 +380,3 @@ class Replica:
                 pages = size_bytes // hosted.record.page_size
                 found.append(DatabaseCheck(name, problems, digest, hosted.base, pages))
         return found
-
-    # --- members ----------------------------------------------------------------------------
-    async def _change(self, method: str, payload: Any) -> bytes:
-        data = msgpack.packb(payload)
-        answer = await self.call_leader(method, data, self._limits.request_timeout_s)
-        index = int.from_bytes(answer[:8], "big")
-        try:
-            async with asyncio.timeout(self._limits.request_timeout_s):
-                await self._applied.wait(index)
-        except TimeoutError:
-            raise RequestTimeout from None
-        return answer[8:]
-
-    def _reply(self, body: bytes = b"") -> bytes:
-        return self._applied.index.to_bytes(8, "big") + body
-
-    async def add_member(
-        self,
-        peer_urls: Sequence[str],
-        *,
-        is_learner: bool,
-        name: str = "",
-        token_id: str = "",
-        is_witness: bool = False,
-    ) -> Member:
-        """Add a member; its id is made from its URLs and the time, as etcd does."""
-        asked = [list(peer_urls), is_learner, name, token_id, *([True] if is_witness else [])]
-        answer = await self._change("member.add", asked)
-        return unpack_member(msgpack.unpackb(answer))
-
-    async def _serve_add(self, payload: bytes) -> bytes:
-        peer_urls, is_learner, name, token_id, *witness = msgpack.unpackb(payload)
-        catalog = self._parts.history.latest.catalog
-        taken = [*catalog.removed, *(m.id for m in catalog.members)]
-        make_id = self._parts.settings.make_member_id
-        member_id = make_id(peer_urls, self._clock.wall_s(), taken)
-        member = Member(member_id, name, tuple(peer_urls), (), is_learner, is_witness=bool(witness))
-        member = await self._parts.membership.add(member, token_id)
-        return self._reply(msgpack.packb(pack_member(member)))
-
-    async def remove_member(self, member_id: int) -> None:
-        """Remove a member."""
-        await self._change("member.remove", member_id)
-
-    async def _serve_remove(self, payload: bytes) -> bytes:
-        await self._parts.membership.remove(msgpack.unpackb(payload))
-        return self._reply()
-
-    async def promote_member(self, member_id: int) -> None:
-        """Turn a caught-up learner into a voter."""
-        await self._change("member.promote", member_id)
-
-    async def _serve_promote(self, payload: bytes) -> bytes:
-        await self._parts.membership.promote(msgpack.unpackb(payload))
-        return self._reply()
-
-    async def update_member(
-        self,
-        member_id: int,
-        *,
-        peer_urls: Sequence[str] | None = None,
-        name: str | None = None,
-        client_urls: Sequence[str] | None = None,
-    ) -> None:
-        """Replace the given fields of a member record."""
-        fields = [
-            list(peer_urls) if peer_urls is not None else None,
-            name,
-            list(client_urls) if client_urls is not None else None,
-        ]
-        await self._change("member.update", [member_id, *fields])
-
-    async def _serve_update(self, payload: bytes) -> bytes:
-        member_id, peer_urls, name, client_urls = msgpack.unpackb(payload)
-
-        def change(member: Member) -> Member:
-            return replace(
-                member,
-                peer_urls=member.peer_urls if peer_urls is None else tuple(peer_urls),
-                name=member.name if name is None else name,
-                client_urls=member.client_urls if client_urls is None else tuple(client_urls),
-            )
-
-        await self._parts.membership.update(member_id, change)
-        return self._reply()
-
-    def why_not_ready(self) -> Wait:
-        """Return what this member waits for if it does not serve yet."""
-        return self._neighbours.why_not_ready()
-
-    async def transfer_leadership(self, target_id: int) -> None:
-        """Hand leadership to ``target_id`` (0: the most caught-up voter); return when it leads."""
-        await self.call_leader(
-            "leader.transfer", msgpack.packb(target_id), self._limits.request_timeout_s
-        )
-
-    async def _serve_transfer(self, payload: bytes) -> bytes:
-        await self._parts.membership.hand_over(msgpack.unpackb(payload))
-        return b""

@@ -29,10 +29,9 @@ from dqlite_py.raft import (
 )
 from dqlite_py.replica.contract import RoutedMachine
 from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.leadership import Leadership
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
-from dqlite_py.seams import Clock
+from dqlite_py.replica.read_index import ReadBarrier
 
 WRITE_METHOD = "write"
 _INDEX_BYTES = 8
@@ -46,28 +45,25 @@ class Router:
 
     def __init__(
         self,
-        member_id: int,
+        env: ReplicaEnv,
         raw: RawNode,
         leadership: Leadership,
         driver: Driver,
         transport: PeerTransport,
         machine: RoutedMachine,
-        applied: AppliedIndex,
         barrier: ReadBarrier,
-        clock: Clock,
-        limits: ReplicaLimits,
     ) -> None:
-        self._member_id = member_id
+        self._member_id = env.member_id
         self._raw = raw
         self._leadership = leadership
         self._driver = driver
         self._transport = transport
         self._machine = machine
-        self._applied = applied
+        self._applied = env.applied
         self._barrier = barrier
-        self._clock = clock
-        self._limits = limits
-        self._timeout_s = limits.request_timeout_s
+        self._clock = env.clock
+        self._limits = env.limits
+        self._timeout_s = env.limits.request_timeout_s
         self._handlers: dict[str, CallHandler] = {}
         self._waiting = 0
         self._waiting_bytes = 0

@@ -25,12 +25,11 @@ from dqlite_py.replica import own_pages
 from dqlite_py.replica.applier import Applier
 from dqlite_py.replica.catalog import Version
 from dqlite_py.replica.checkpoints import Checkpointer
-from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.databases import DatabaseSet
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.file_copy import keep_pace
 from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.leadership import Leadership
-from dqlite_py.replica.read_index import AppliedIndex
 from dqlite_py.replica.snapshot_messages import (
     SnapshotHead,
     decode_chunk,
@@ -40,7 +39,7 @@ from dqlite_py.replica.snapshot_messages import (
 )
 from dqlite_py.replica.space import NO_ROOM
 from dqlite_py.replica.state_changes import StateChanges
-from dqlite_py.seams import Clock, Disk, DiskFile, Worker
+from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.vfs.sums import ImageSums
 
 T = TypeVar("T")
@@ -70,21 +69,9 @@ class SnapshotSink:
     Each call raises CopyRefused if the snapshot does not fit. What has arrived of it is deleted.
     """
 
-    def __init__(
-        self,
-        databases: DatabaseSet,
-        disk: Disk,
-        file_disk: Disk,
-        files: Worker,
-        clock: Clock,
-        counters: ReplicaCounters,
-    ) -> None:
-        self._clock = clock
-        self._counters = counters
+    def __init__(self, env: ReplicaEnv, databases: DatabaseSet) -> None:
+        self._env = env
         self._databases = databases
-        self._disk = disk
-        self._file_disk = file_disk
-        self._files = files
         self._incoming: Incoming | None = None
         self._beginning = asyncio.Lock()
         # While a snapshot is being installed its generation must not be touched.
@@ -102,10 +89,10 @@ class SnapshotSink:
                 generation = self._databases.generation + 1
                 self._incoming = None
                 try:
-                    await self._files.run(lambda: self._start(generation, incoming, head))
+                    await self._env.files.run(lambda: self._start(generation, incoming, head))
                 except DiskFull as error:
                     raise CopyRefused from error
-                incoming = self._incoming = Incoming(head, generation, self._clock.now_s())
+                incoming = self._incoming = Incoming(head, generation, self._env.clock.now_s())
             incoming.own.clear()  # the sender asks anew, or not at all
             return encode_place(incoming.file_number, incoming.offset)
 
@@ -116,7 +103,7 @@ class SnapshotSink:
             if incoming is None or self.busy or incoming.head.index > applied:
                 return
             self._incoming = None
-            await self._files.run(lambda: self._remove(incoming.generation, incoming))
+            await self._env.files.run(lambda: self._remove(incoming.generation, incoming))
 
     async def _store(self, incoming: Incoming, job: Callable[[], T]) -> T:
         """Run a job that writes the files of ``incoming``, and give them up if it lacks space."""
@@ -133,13 +120,13 @@ class SnapshotSink:
                 raise CopyRefused from error
 
         try:
-            return await self._files.run(guarded)
+            return await self._env.files.run(guarded)
         except CopyRefused:
             async with self._beginning:
                 if incoming is self._incoming and not self.busy:
                     self._incoming = None
                     remove = partial(self._remove, incoming.generation, incoming)
-                    await when_space_allows(lambda: self._files.run(remove))
+                    await when_space_allows(lambda: self._env.files.run(remove))
             raise
 
     def _start(self, generation: int, abandoned: Incoming | None, head: SnapshotHead) -> None:
@@ -148,7 +135,7 @@ class SnapshotSink:
         for disk in self._disks():
             disk.mkdir(directory)
             disk.sync_dir(directory.rpartition("/")[0])
-        if self._file_disk.free_bytes(directory) < sum(file.size_bytes for file in head.files):
+        if self._env.file_disk.free_bytes(directory) < sum(file.size_bytes for file in head.files):
             raise CopyRefused
 
     def _remove(self, generation: int, abandoned: Incoming | None) -> None:
@@ -158,7 +145,10 @@ class SnapshotSink:
             disk.rmtree(self._databases.directory(generation))
 
     def _disks(self) -> Iterable[Disk]:
-        return {id(self._disk): self._disk, id(self._file_disk): self._file_disk}.values()
+        return {
+            id(self._env.disk): self._env.disk,
+            id(self._env.file_disk): self._env.file_disk,
+        }.values()
 
     async def chunk(self, payload: bytes) -> bytes:
         """Write one chunk; it must be the next one."""
@@ -220,7 +210,7 @@ class SnapshotSink:
         expected = incoming.head.files[incoming.file_number]
         if incoming.file is None:
             path = self._databases.file_path(incoming.generation, expected.record)
-            incoming.file = self._file_disk.open(path, create=True)
+            incoming.file = self._env.file_disk.open(path, create=True)
             incoming.digest = sha256()
             incoming.sums[expected.name] = ImageSums(expected.page_size)
         incoming.file.pwrite(data, incoming.offset)
@@ -230,9 +220,9 @@ class SnapshotSink:
         if incoming.offset < expected.size_bytes:
             keep_pace(incoming.file, incoming.offset, len(data))
         else:
-            began_s = self._clock.now_s()
+            began_s = self._env.clock.now_s()
             incoming.file.fdatasync()
-            self._counters.snapshot_fsync_s.observe(self._clock.now_s() - began_s)
+            self._env.counters.snapshot_fsync_s.observe(self._env.clock.now_s() - began_s)
             incoming.file.close()
             incoming.file = None
             if incoming.digest.digest() != expected.sha256:
@@ -250,7 +240,7 @@ class SnapshotSink:
             raise PeerFailed(detail="snapshot is not complete")
         await self._store(incoming, lambda: self._seal(incoming))
         if not incoming.complete:  # otherwise the answer was lost
-            incoming.taken_s = self._clock.now_s() - incoming.begun_s
+            incoming.taken_s = self._env.clock.now_s() - incoming.begun_s
         incoming.complete = True
         return b""
 
@@ -260,9 +250,9 @@ class SnapshotSink:
             sums_file = self._databases.sums_file(incoming.generation, file.record)
             sums_file.store(base, incoming.sums[file.name].finish(), ())
             path = self._databases.base_path(incoming.generation, file.record)
-            base_index.store(self._disk, path, base)
+            base_index.store(self._env.disk, path, base)
         directory = self._databases.directory(incoming.generation)
-        self._file_disk.sync_dir(directory)
+        self._env.file_disk.sync_dir(directory)
 
     def _matching(self, index: int, term: int) -> Incoming:
         incoming = self._incoming
@@ -286,9 +276,9 @@ class SnapshotSink:
         incoming, self._incoming = self._incoming, None
         assert incoming is not None
         self.received += 1
-        self._counters.snapshots_received[message.from_] += 1
-        self._counters.snapshot_save_s.observe(incoming.taken_s)
-        self._counters.snapshot_receive_s[message.from_].observe(incoming.taken_s)
+        self._env.counters.snapshots_received[message.from_] += 1
+        self._env.counters.snapshot_save_s.observe(incoming.taken_s)
+        self._env.counters.snapshot_receive_s[message.from_].observe(incoming.taken_s)
         return incoming
 
 
@@ -297,23 +287,21 @@ class Installer:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         sink: SnapshotSink,
         databases: DatabaseSet,
         checkpointer: Checkpointer,
         applier: Applier,
-        applied: AppliedIndex,
         changes: StateChanges,
         leadership: Leadership,
-        counters: ReplicaCounters,
     ) -> None:
+        self._env = env
         self._sink = sink
         self._databases = databases
         self._checkpointer = checkpointer
         self._applier = applier
-        self._applied = applied
         self._changes = changes
         self._leadership = leadership
-        self._counters = counters
 
     async def install(self, message: Message) -> None:
         """Install the snapshot that ``message`` names; durable on return.
@@ -322,14 +310,14 @@ class Installer:
         replacement switches; only then the log restarts and the old generation goes.
         """
         await self._applier.idle()
-        self._counters.installing = True
+        self._env.counters.installing = True
         try:
             await self._install(message)
         finally:
-            self._counters.installing = False
+            self._env.counters.installing = False
 
     async def _install(self, message: Message) -> None:
-        async with self._checkpointer.lock, self._applied.lock:
+        async with self._checkpointer.lock, self._env.applied.lock:
             incoming = self._sink.take(message)
             head = incoming.head
             catalog = catalogs.decode(head.catalog)
@@ -354,6 +342,6 @@ class Installer:
                 await hosted.open_sql()
                 self._leadership.host(hosted)
             self._changes.reset(Version(head.index, head.conf_state, catalog))
-            self._applied.advance(head.index)
+            self._env.applied.advance(head.index)
         await self._databases.remove_generation(old_generation)
         self._sink.busy = False

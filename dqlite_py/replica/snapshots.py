@@ -8,6 +8,7 @@ are held off while the files are copied. One stage serves all who need it.
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from functools import partial
 from hashlib import sha256
 
@@ -21,6 +22,7 @@ from dqlite_py.errors import (
     PeerFailed,
     SnapshotDamaged,
 )
+from dqlite_py.journal.datadir import STAGING_DIRECTORY
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.transport import PeerTransport
@@ -28,18 +30,15 @@ from dqlite_py.raft import Message, Snapshot, SnapshotTemporarilyUnavailable
 from dqlite_py.records import dataclass
 from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica import own_pages
-from dqlite_py.replica.catalog import CatalogHistory
 from dqlite_py.replica.catch_up import CatchUps
 from dqlite_py.replica.checkpoints import Checkpointer
-from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.driver import Driver
-from dqlite_py.replica.file_copy import keep_pace
+from dqlite_py.replica.env import ReplicaEnv
+from dqlite_py.replica.file_copy import copy_database_file
 from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
-from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.membership import Membership
-from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.snapshot_messages import (
     SnapshotChunk,
     SnapshotFile,
@@ -52,7 +51,6 @@ from dqlite_py.replica.snapshot_messages import (
 from dqlite_py.replica.space import NO_ROOM, require_room
 from dqlite_py.replica.unfinished import SUFFIX as PARTS_SUFFIX
 from dqlite_py.replica.unfinished import packed, part_at, parts_record
-from dqlite_py.seams import Clock, Disk, Worker
 
 # In the data directory; what a crash leaves there goes at the next start.
 _NO_ROOM_S = 30.0  # before a copy is tried again on a disk that had no room for it
@@ -75,37 +73,24 @@ class SnapshotSource:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         databases: DatabaseSet,
         checkpointer: Checkpointer,
-        history: CatalogHistory,
         storage: RaftStorage,
         driver: Driver,
         transport: PeerTransport,
         membership: Membership,
         catch_ups: CatchUps,
-        disk: Disk,
-        files: Worker,
-        clock: Clock,
-        limits: ReplicaLimits,
-        staging_directory: str,
-        tasks: OwnedTasks,
-        counters: ReplicaCounters,
     ) -> None:
+        self._env = env
         self._databases = databases
         self._checkpointer = checkpointer
-        self._disk = disk
-        self._files = files
-        self._clock = clock
-        self._limits = limits
-        self._directory = staging_directory
-        self._history = history
+        self._directory = f"{env.directory}/{STAGING_DIRECTORY}"
         self._storage = storage
         self._driver = driver
         self._transport = transport
         self._membership = membership
         self._catch_ups = catch_ups
-        self._tasks = tasks
-        self._counters = counters
         self._stage: _Stage | None = None
         self._wanted = checkpointer.snapshot_wanted
         self._streaming: set[int] = set()
@@ -116,7 +101,7 @@ class SnapshotSource:
     def floor(self) -> int | None:
         """The index beyond which the log must not be trimmed, for the recipients of snapshots."""
         floors, stage = self._catch_ups.floors(), self._stage
-        if stage and (stage.streams or self._clock.now_s() - stage.used_s < _RETRY_STREAM_S):
+        if stage and (stage.streams or self._env.clock.now_s() - stage.used_s < _RETRY_STREAM_S):
             floors.append(stage.head.index)
         return min(floors, default=None)
 
@@ -125,9 +110,11 @@ class SnapshotSource:
 
         It has no databases, so there is nothing to stage.
         """
-        first_with = self._history.first_with(witness_id)  # a core refuses one that it is not in
+        first_with = self._env.history.first_with(
+            witness_id
+        )  # a core refuses one that it is not in
         index = max(self._storage.first_index() - 1, first_with)
-        version = self._history.at(index)
+        version = self._env.history.at(index)
         data = catalogs.encode(version.catalog)
         return Snapshot(index, self._storage.term(index), version.conf_state, data)
 
@@ -139,22 +126,22 @@ class SnapshotSource:
         """
         if self._is_witness(to):
             return self._log_start(to)
-        if self._clock.now_s() < self._full_until_s.get(to, 0.0):
+        if self._env.clock.now_s() < self._full_until_s.get(to, 0.0):
             raise SnapshotTemporarilyUnavailable
         self._full_until_s.pop(to, None)
         stage = self._stage
         # A core refuses a snapshot whose configuration does not contain it. All other changes of
         # the catalogue after the snapshot reach the member through the log.
-        oldest = max(self._storage.first_index() - 1, self._history.first_with(to))
+        oldest = max(self._storage.first_index() - 1, self._env.history.first_with(to))
         if stage is None or stage.spoiled or stage.head.index < oldest:
             self._wanted.set()
             raise SnapshotTemporarilyUnavailable
-        stage.used_s = self._clock.now_s()
+        stage.used_s = self._env.clock.now_s()
         head = stage.head
         return Snapshot(index=head.index, term=head.term, conf_state=head.conf_state, data=b"")
 
     def _is_witness(self, member_id: int) -> bool:
-        member = self._history.latest.catalog.member(member_id)
+        member = self._env.history.latest.catalog.member(member_id)
         return member is not None and member.is_witness
 
     async def run(self) -> None:
@@ -170,18 +157,20 @@ class SnapshotSource:
             # Waiting members ask again with the next heartbeat. Let their streams begin before
             # a member that was added during the copy has this stage replaced.
             self._wanted.clear()
-            await asyncio.sleep(_OFFER_TICKS * self._limits.tick_interval_s)
+            await asyncio.sleep(_OFFER_TICKS * self._env.limits.tick_interval_s)
 
     async def _drop_unused(self) -> None:
         stage = self._stage
         if stage is None or stage.streams:
             return
-        if self._clock.now_s() - stage.used_s > _KEEP_STAGE_S:
+        if self._env.clock.now_s() - stage.used_s > _KEEP_STAGE_S:
             self._stage = None
             await self._remove(stage.directory)
 
     async def _remove(self, directory: str) -> None:
-        await when_space_allows(lambda: self._files.run(partial(self._disk.rmtree, directory)))
+        await when_space_allows(
+            lambda: self._env.files.run(partial(self._env.disk.rmtree, directory))
+        )
 
     async def _make_stage(self) -> None:
         old = self._stage
@@ -193,10 +182,10 @@ class SnapshotSource:
             try:
                 # Who joins may not read deltas: they ended when it was added, see ``Leadership``.
                 index = await self._checkpointer.completed_at(drained=True)
-                version = self._history.at(index)
+                version = self._env.history.at(index)
                 term = self._storage.term(index)
                 directory = f"{self._directory}/{index}"
-                await self._files.run(lambda: self._prepare(directory))
+                await self._env.files.run(lambda: self._prepare(directory))
                 copies = await self._copies(version.catalog, directory)
             except CorruptFile as error:
                 if not self._databases.heals(error):
@@ -213,7 +202,7 @@ class SnapshotSource:
             return
         catalog = catalogs.encode(self._driver.stamper.recorded_in(version.catalog))
         head = SnapshotHead(index, term, version.conf_state, catalog, tuple(copies))
-        self._stage = _Stage(head, directory, self._clock.now_s())
+        self._stage = _Stage(head, directory, self._env.clock.now_s())
 
     async def _copies(self, wanted: catalogs.Catalog, directory: str) -> list[SnapshotFile] | None:
         """Copy all databases of a catalogue; None if the disk has no room for it."""
@@ -230,42 +219,25 @@ class SnapshotSource:
         return copies
 
     def _prepare(self, directory: str) -> None:
-        self._disk.rmtree(self._directory)
-        self._disk.mkdir(directory)
+        self._env.disk.rmtree(self._directory)
+        self._env.disk.mkdir(directory)
 
     async def _copy(self, hosted: HostedDatabase, directory: str) -> SnapshotFile:
         record = hosted.record
         last_frames, note = hosted.base_frames, hosted.base_note
         path = f"{directory}/{record.name}"
-
-        def job() -> SnapshotFile:
-            digest = sha256()
-            size_bytes = 0
-            require_room(self._disk, directory, hosted.db.size_bytes)
-            file = self._disk.open(path, create=True)
-
-            def write(chunk: bytes) -> None:
-                nonlocal size_bytes
-                file.pwrite(chunk, size_bytes)
-                digest.update(chunk)
-                size_bytes += len(chunk)
-                keep_pace(file, size_bytes, len(chunk))
-
-            try:
-                hosted.db.copy_image(write, self._limits.snapshot_chunk_bytes)
-            finally:
-                file.close()
-            return SnapshotFile(
-                record.name,
-                record.creation_index,
-                record.page_size,
-                last_frames,
-                size_bytes,
-                digest.digest(),
-                note,
-            )
-
-        return await hosted.checkpointer.run(job)
+        chunk_bytes = self._env.limits.snapshot_chunk_bytes
+        copy = partial(copy_database_file, hosted.db, self._env.disk, path, chunk_bytes)
+        size_bytes, digest = await hosted.checkpointer.run(copy)
+        return SnapshotFile(
+            record.name,
+            record.creation_index,
+            record.page_size,
+            last_frames,
+            size_bytes,
+            digest,
+            note,
+        )
 
     async def _copy_parts(self, hosted: HostedDatabase, directory: str) -> SnapshotFile:
         """Copy what the log has, up to here, of a transaction that is to end behind it."""
@@ -273,17 +245,14 @@ class SnapshotSource:
         path, digest, size_bytes = f"{directory}/{record.name}", sha256(), 0
 
         def write(data: bytes) -> None:
-            require_room(self._disk, directory, len(data))
-            file = self._disk.open(path, create=not size_bytes)
-            try:
+            require_room(self._env.disk, directory, len(data))
+            with closing(self._env.disk.open(path, create=not size_bytes)) as file:
                 file.pwrite(data, size_bytes)
-            finally:
-                file.close()
             digest.update(data)
 
         for index in hosted.unfinished_at_base:
             data = packed(index, part_at(index, hosted.received, self._storage))
-            await self._files.run(partial(write, data))
+            await self._env.files.run(partial(write, data))
             size_bytes += len(data)
         return SnapshotFile(
             record.name, record.creation_index, record.page_size, 0, size_bytes, digest.digest()
@@ -303,17 +272,17 @@ class SnapshotSource:
             return
         self._streaming.add(message.to)
         stage.streams += 1
-        self._tasks.spawn(self._stream(message, stage))
+        self._env.tasks.spawn(self._stream(message, stage))
 
     async def _stream(self, message: Message, stage: _Stage) -> None:
         ok = is_refused = False
-        counters, began_s = self._counters, self._clock.now_s()
+        counters, began_s = self._env.counters, self._env.clock.now_s()
         counters.snapshots_sending[message.to] += 1
         try:
             await self._transfer(message.to, stage)
             ok = True
         except Fatal as error:
-            self._tasks.fail(error)
+            self._env.tasks.fail(error)
         except SnapshotDamaged:
             stage.spoiled = True
         except CopyRefused:
@@ -321,15 +290,15 @@ class SnapshotSource:
         except DqliteError:
             ok = False  # reported below: the core probes this member again and asks anew
         except OSError as error:
-            self._tasks.fail(DiskFailed(path=stage.directory, detail=str(error)))
+            self._env.tasks.fail(DiskFailed(path=stage.directory, detail=str(error)))
         finally:
             counters.snapshots_sending[message.to] -= 1
             (counters.snapshots_sent if ok else counters.snapshots_not_sent)[message.to] += 1
             if ok:
-                counters.snapshot_send_s[message.to].observe(self._clock.now_s() - began_s)
+                counters.snapshot_send_s[message.to].observe(self._env.clock.now_s() - began_s)
             self._streaming.discard(message.to)
             stage.streams -= 1
-            stage.used_s = self._clock.now_s()
+            stage.used_s = self._env.clock.now_s()
         if is_refused:  # the recipient's disk is full: do not hold the log for it meanwhile
             self._full_until_s[message.to] = stage.used_s + _NO_ROOM_S
             stage.used_s -= _RETRY_STREAM_S
@@ -340,7 +309,7 @@ class SnapshotSource:
         self._driver.snapshot_sent(message.to, ok)
 
     async def _transfer(self, to: int, stage: _Stage) -> None:
-        timeout_s = self._limits.snapshot_call_timeout_s
+        timeout_s = self._env.limits.snapshot_call_timeout_s
         head = stage.head
         call = self._transport.call
         said = self._transport.introductions().get(to)
@@ -372,9 +341,9 @@ class SnapshotSource:
             image = self._read(path, offset, own_pages.ASKED_BYTES)
             return own_pages.digests(image, file.page_size)
 
-        named = await self._files.run(name)
+        named = await self._env.files.run(name)
         question = SnapshotChunk(head.index, head.term, file_number, offset, named)
-        timeout_s = self._limits.snapshot_call_timeout_s
+        timeout_s = self._env.limits.snapshot_call_timeout_s
         try:
             return await self._transport.call(to, own_pages.CALL, encode_chunk(question), timeout_s)
         except PeerFailed:
@@ -382,11 +351,11 @@ class SnapshotSource:
 
     async def _send(self, to: int, stage: _Stage, file_number: int, start: int, end: int) -> None:
         """Send a member some of a file."""
-        head, limits = stage.head, self._limits
+        head, limits = stage.head, self._env.limits
         path = f"{stage.directory}/{head.files[file_number].name}"
         while start < end:
             length = min(limits.snapshot_chunk_bytes, end - start)
-            data = await self._files.run(partial(self._read, path, start, length))
+            data = await self._env.files.run(partial(self._read, path, start, length))
             if not data:
                 raise CorruptFile(path=path, detail=f"the copy ends at {start}")
             chunk = encode_chunk(SnapshotChunk(head.index, head.term, file_number, start, data))
@@ -394,8 +363,5 @@ class SnapshotSource:
             start += len(data)
 
     def _read(self, path: str, offset: int, length: int) -> bytes:
-        file = self._disk.open(path)
-        try:
+        with closing(self._env.disk.open(path)) as file:
             return file.pread(length, offset)
-        finally:
-            file.close()

@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import msgpack
 
@@ -18,12 +18,10 @@ from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
-from dqlite_py.replica.catalog import CatalogHistory
 from dqlite_py.replica.checkpoints import Checkpointer
-from dqlite_py.replica.owned_tasks import OwnedTasks
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.space import REPORT_CALL, SpaceReport
 from dqlite_py.replica.space_ledger import SpaceLedger
-from dqlite_py.seams import Clock
 
 POLL_S: Final = 1.0
 REPORT_AGE_MAX_S: Final = 5.0  # after which a member counts as absent, and limits no write
@@ -34,28 +32,20 @@ class SpaceMonitor:
 
     def __init__(
         self,
+        env: ReplicaEnv,
         raw: RawNode,
-        history: CatalogHistory,
         transport: PeerTransport,
         ledger: SpaceLedger,
         measure: Callable[[], SpaceReport],
         checkpointer: Checkpointer,
-        catch_up_bytes: int,
-        clock: Clock,
-        tasks: OwnedTasks,
-        warn: Callable[[str, dict[str, Any]], None],
-        report: Callable[[str, dict[str, Any]], None],
     ) -> None:
         """``measure`` returns this member's report; the log retains up to ``catch_up_bytes``."""
+        self._env = env
         self._raw = raw
-        self._history = history
         self._transport = transport
         self._ledger = ledger
         self._measure = measure
-        self._checkpointer, self._catch_up_bytes = checkpointer, catch_up_bytes
-        self._clock = clock
-        self._tasks = tasks
-        self._warn, self._report = warn, report
+        self._checkpointer = checkpointer
         self._reports: dict[int, tuple[float, SpaceReport]] = {}  # each with its time
         self._polling: set[int] = set()
         self._leads = False
@@ -64,12 +54,12 @@ class SpaceMonitor:
 
     def reports(self) -> dict[int, SpaceReport]:
         """Return the recent report of each member that has one."""
-        oldest_s = self._clock.now_s() - REPORT_AGE_MAX_S
+        oldest_s = self._env.clock.now_s() - REPORT_AGE_MAX_S
         return {key: report for key, (at_s, report) in self._reports.items() if at_s >= oldest_s}
 
     def check(self) -> None:
         """Measure and poll when it is due; to be called every tick."""
-        leads, now_s = self._raw.role is Role.LEADER, self._clock.now_s()
+        leads, now_s = self._raw.role is Role.LEADER, self._env.clock.now_s()
         has_changed, self._leads = leads != self._leads, leads
         if has_changed:
             self._ledger.forget_charges()
@@ -97,7 +87,7 @@ class SpaceMonitor:
         """Store the leader's reports and alarms, and return the report of this member."""
         term, full_members, rows, *_ = msgpack.unpackb(payload)
         if term >= self._raw.term and self._raw.role is not Role.LEADER:
-            now_s = self._alarms_heard_s = self._clock.now_s()
+            now_s = self._alarms_heard_s = self._env.clock.now_s()
             self._reports = {
                 member_id: (now_s - age_s, SpaceReport.unpack(fields))
                 for member_id, age_s, fields in rows
@@ -118,10 +108,10 @@ class SpaceMonitor:
     def _poll(self, member_ids: set[int]) -> None:
         for member_id in sorted(member_ids):
             self._polling.add(member_id)
-            self._tasks.spawn(self._call(member_id))
+            self._env.tasks.spawn(self._call(member_id))
 
     async def _call(self, member_id: int) -> None:
-        now_s = self._clock.now_s()
+        now_s = self._env.clock.now_s()
         rows = [(key, now_s - at_s, report) for key, (at_s, report) in self._reports.items()]
         payload = msgpack.packb([self._raw.term, sorted(self._ledger.full_members), rows])
         try:
@@ -133,7 +123,7 @@ class SpaceMonitor:
 
     def _measure_here(self) -> SpaceReport:
         report = self._measure()
-        self._measured_s = self._clock.now_s()
+        self._measured_s = self._env.clock.now_s()
         self._store(self._raw.id, report)
         self._log_level(report)
         self._shorten_log_if_short(report)
@@ -149,20 +139,20 @@ class SpaceMonitor:
             connected = self._transport.connected() - applied.keys()
             applied |= {key: at.match for key, at in self._raw.progress.items() if key in connected}
         floor_bytes = report.floors.sql_bytes
-        all_present = all(each.id in applied for each in self._history.latest.catalog.members)
-        margin_bytes = self._catch_up_bytes if all_present else floor_bytes // 4
+        all_present = all(each.id in applied for each in self._env.history.latest.catalog.members)
+        margin_bytes = self._env.limits.catch_up_bytes if all_present else floor_bytes // 4
         is_short = report.available_bytes < floor_bytes + margin_bytes
         self._checkpointer.space_is_short(is_short, min(applied.values()))
 
     def _store(self, member_id: int, report: SpaceReport) -> None:
         """Record a report, and bring the ledger up to date. Learners limit no write."""
-        self._reports[member_id] = self._clock.now_s(), report
+        self._reports[member_id] = self._env.clock.now_s(), report
         recent = self.reports()
         self._reports = {key: self._reports[key] for key in recent}
-        voters = [each for each in self._history.latest.catalog.members if not each.is_learner]
+        voters = [each for each in self._env.history.latest.catalog.members if not each.is_learner]
         self._ledger.settle((each, recent[each.id]) for each in voters if each.id in recent)
         if self._raw.role is Role.LEADER:
-            self._alarms_heard_s = self._clock.now_s()
+            self._alarms_heard_s = self._env.clock.now_s()
             self._ledger.review_alarms()
 
     def _log_level(self, report: SpaceReport) -> None:
@@ -175,6 +165,6 @@ class SpaceMonitor:
         fields = {"available_bytes": max(0, report.available_bytes), "floor_bytes": floor_bytes}
         if is_low:
             remedy = "delete data, or free space on this disk; see docs/disk-space.md"
-            self._warn("the disk is nearly full", fields | {"remedy": remedy})
+            self._env.warn("the disk is nearly full", fields | {"remedy": remedy})
         else:
-            self._report("the disk has free space again", fields)
+            self._env.report("the disk has free space again", fields)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 from dqlite_py.crc32 import crc32
@@ -77,11 +77,8 @@ class Spool:
         expected = self._checksums[offset]
 
         def job() -> tuple[bytes, int]:
-            file = self._disk.open(self._path)
-            try:
+            with closing(self._disk.open(self._path)) as file:
                 data = file.pread(length, offset)
-            finally:
-                file.close()
             return data, crc32(data)
 
         data, checksum = await self._files.run(job)

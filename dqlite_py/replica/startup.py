@@ -28,7 +28,7 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.databases import DatabaseSeams, DatabaseSet, check_base
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.unfinished import parts_record
-from dqlite_py.seams import Disk, Worker
+from dqlite_py.seams import Worker
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,6 @@ class Started:
 
 async def start(
     datadir: DataDir,
-    disk: Disk,
     seams: DatabaseSeams,
     log_worker: Worker,
     files: Worker,
@@ -56,6 +55,7 @@ async def start(
     Raises StartRefused, CorruptFile, NewerFormat or DiskFailed, having changed nothing but what
     a crash left half done (rule 12).
     """
+    disk = seams.disk
     manifest = await files.run(lambda: manifests.load(disk, datadir.path))
     if manifest is None:
         raise StartRefused(

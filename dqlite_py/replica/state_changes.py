@@ -20,22 +20,20 @@ from dqlite_py.raft import (
     decode_conf_change,
 )
 from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.catalog import CatalogHistory, Version
+from dqlite_py.replica.catalog import Version
 from dqlite_py.replica.databases import DatabaseSet, check_base
 from dqlite_py.replica.entries import (
     CreateEntry,
     DropEntry,
     QuotaEntry,
 )
+from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
-from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.member_changes import apply_change, decode_context
 from dqlite_py.replica.membership import Membership
 from dqlite_py.replica.peer_port import PeerPort
-from dqlite_py.replica.read_index import AppliedIndex
-from dqlite_py.seams import Worker
 
 RECORDED_BYTES_MAX: Final = 256 << 20  # of the log that are kept for whoever records it
 
@@ -45,31 +43,21 @@ class StateChanges:
 
     def __init__(
         self,
-        member_id: int,
+        env: ReplicaEnv,
         raw: RawNode,
         databases: DatabaseSet,
-        history: CatalogHistory,
-        applied: AppliedIndex,
         storage: RaftStorage,
         datadir: DataDir,
-        log_worker: Worker,
-        files: Worker,
-        limits: ReplicaLimits,
         replay_target: int,
     ) -> None:
         """Until everything up to ``replay_target`` is in place no SQL runs (rule 2)."""
-        self._member_id = member_id
+        self._env = env
         self._raw = raw
         self._databases = databases
-        self._history = history
-        self._applied = applied
         self._storage = storage
         self._datadir = datadir
-        self._log_worker = log_worker
-        self._files = files
-        self._limits = limits
         self._replay_target = replay_target
-        self._manifest_index = history.latest.index
+        self._manifest_index = env.history.latest.index
         self.replayed = False  # whether all that was durably committed at the start is in place
         self._open_for_sql = asyncio.Event()
         self.trims = 0
@@ -113,8 +101,8 @@ class StateChanges:
         hosted = await self._databases.create(index, entry)
         if not self.replayed:
             check_base(self._datadir, entry.name, hosted.base, self._replay_target)
-        catalog = self._history.latest.catalog.with_database(hosted.record)
-        self._history.push(index, conf_state=None, catalog=catalog)
+        catalog = self._env.history.latest.catalog.with_database(hosted.record)
+        self._env.history.push(index, conf_state=None, catalog=catalog)
         if self.replayed:
             await self.open(hosted)
 
@@ -124,8 +112,8 @@ class StateChanges:
         if hosted is None:
             raise InvariantBroken(detail=f"entry {index} drops {entry.database}, which is no more")
         self._databases.leave(hosted)
-        catalog = self._history.latest.catalog.without_database(entry.database)
-        self._history.push(index, conf_state=None, catalog=catalog)
+        catalog = self._env.history.latest.catalog.without_database(entry.database)
+        self._env.history.push(index, conf_state=None, catalog=catalog)
         self._leadership.dropped(hosted)
         self._on_dropped(hosted, index)
 
@@ -135,8 +123,8 @@ class StateChanges:
         if hosted is None:
             raise InvariantBroken(detail=f"entry {index} is for {entry.database}, which is no more")
         hosted.set_quota(entry.quota_bytes)
-        catalog = self._history.latest.catalog.with_quota(entry.database, entry.quota_bytes)
-        self._history.push(index, conf_state=None, catalog=catalog)
+        catalog = self._env.history.latest.catalog.with_quota(entry.database, entry.quota_bytes)
+        self._env.history.push(index, conf_state=None, catalog=catalog)
 
     async def replay(self) -> None:
         """Return once ``replayed``, with the databases open: a checkpoint is SQL too."""
@@ -144,7 +132,7 @@ class StateChanges:
 
     async def check_replayed(self) -> None:
         """Once everything durably committed is in place, SQL may run (rule 2)."""
-        if self.replayed or self._applied.index < self._replay_target:
+        if self.replayed or self._env.applied.index < self._replay_target:
             return
         self.replayed = True
         for hosted in self._databases.hosted:
@@ -168,28 +156,28 @@ class StateChanges:
         """A membership change is committed: tell the core, the catalogue, the transport."""
         change = decode_conf_change(entry)
         conf_state = self._raw.apply_conf_change(change, index=entry.index)
-        catalog = self._history.latest.catalog
+        catalog = self._env.history.latest.catalog
         request_id = b""
         if isinstance(change, ConfChange):
             context = decode_context(change.context)
             request_id = context.request_id
             catalog = apply_change(catalog, change, context)
-        if len(catalog.members) > len(self._history.latest.catalog.members):
+        if len(catalog.members) > len(self._env.history.latest.catalog.members):
             self._leadership.stamper.member_added(entry.index)
         learners = set(conf_state.learners) | set(conf_state.learners_next)
         members = tuple(replace(m, is_learner=m.id in learners) for m in catalog.members)
         catalog = replace(catalog, members=members)
-        self._history.push(entry.index, conf_state=conf_state, catalog=catalog)
+        self._env.history.push(entry.index, conf_state=conf_state, catalog=catalog)
         self._peers.members_changed()
         self._leadership.versions_changed()
         if request_id:
             self._membership.applied(request_id)
-        if self._member_id in catalog.removed:
+        if self._env.member_id in catalog.removed:
             self.removed_here.set()
 
     def reset(self, version: Version) -> None:
         """A snapshot replaced everything."""
-        self._history.reset(version)
+        self._env.history.reset(version)
         self._leadership.stamper.reset(version)
         self._manifest_index = version.index
         self.replayed = True  # it may have come before the log was through
@@ -207,8 +195,8 @@ class StateChanges:
         One at a time, and never beside an installation: the checkpointer's lock is held. After
         DiskFull the log has either start, and the call may be repeated.
         """
-        await self._discard_snapshot(self._applied.index)
-        limits = self._limits
+        await self._discard_snapshot(self._env.applied.index)
+        limits = self._env.limits
         index = self._storage.tail_start(base, limits.catch_up_entries, limits.catch_up_bytes)
         index = max(index, min(base, self.unneeded_up_to))
         index = min(index, self._raw.applied)  # a leader applies its own before the core reads them
@@ -220,7 +208,7 @@ class StateChanges:
             index = min(index, max(self.recorded, oldest))
         if index <= self._manifest_index:
             return
-        version = self._history.at(index)
+        version = self._env.history.at(index)
         manifest = Manifest(
             generation=self._databases.generation,
             index=index,
@@ -235,24 +223,24 @@ class StateChanges:
         except DiskFull:
             self._manifest_index = before
             raise
-        compacting = self._log_worker.run(lambda: self._storage.compact(manifest))
+        compacting = self._env.log_worker.run(lambda: self._storage.compact(manifest))
         compacting.add_done_callback(self._compacted)
         await asyncio.shield(compacting)
-        self._history.trim(index)
+        self._env.history.trim(index)
         await self._databases.remove_emptied(index)
         self.trims += 1
 
     def _compacted(self, done: asyncio.Future[Compaction]) -> None:
         if not done.cancelled() and done.exception() is None:
-            self._files.run(self._storage.publish_compact(done.result()))
+            self._env.files.run(self._storage.publish_compact(done.result()))
 
     async def store_manifest(self, manifest: Manifest) -> None:
         """Replace the manifest, durably. Raises DiskFull."""
         disk = self._storage.reserve.disk
-        await self._files.run(lambda: manifests.store(disk, self._datadir.path, manifest))
+        await self._env.files.run(lambda: manifests.store(disk, self._datadir.path, manifest))
 
     async def restart_log(self, manifest: Manifest) -> None:
         """Begin the log anew behind ``manifest``, durably; wait for space if necessary."""
         install = partial(self._storage.install, manifest)
-        result = await when_space_allows(lambda: self._log_worker.run(install))
-        self._files.run(self._storage.publish_install(result))
+        result = await when_space_allows(lambda: self._env.log_worker.run(install))
+        self._env.files.run(self._storage.publish_install(result))

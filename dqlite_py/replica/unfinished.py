@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import struct
 from array import array
+from contextlib import closing
 from typing import Final
 
 from dqlite_py.errors import CorruptFile, DiskFailed
@@ -58,11 +59,8 @@ class ReceivedParts:
         skipped = offset % self._page_size
         whole_bytes = skipped + length + -(skipped + length) % self._page_size
         try:
-            file = self._disk.open(self._path)
-            try:
+            with closing(self._disk.open(self._path)) as file:
                 pages = file.pread(whole_bytes, offset - skipped)
-            finally:
-                file.close()
             self._sums.check(pages, offset - skipped, whole_bytes)
         except OSError as error:
             raise DiskFailed(path=self._path, detail=str(error)) from error

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgpack
 
@@ -40,11 +40,12 @@ from dqlite_py.replica.addresses import OwnAddresses, Whereabouts
 from dqlite_py.replica.catalog import CatalogHistory, Version
 from dqlite_py.replica.distances import Distances
 from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.env import EventLogger, ReplicaEnv
 from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.log_preallocator import NextSegment
 from dqlite_py.replica.member_changes import LACKS, UNKNOWN, apply_change, decode_context
-from dqlite_py.replica.owned_tasks import FileWorker, OwnedTasks
+from dqlite_py.replica.owned_tasks import FileWorker
 from dqlite_py.replica.peer_port import PeerPort
 from dqlite_py.replica.raft_setup import LogView, core_config
 from dqlite_py.replica.reachability import Absences, Neighbours
@@ -82,8 +83,8 @@ class WitnessSettings:
 
     secret: bytes
     listen_addresses: tuple[str, ...]
-    report: Callable[[str, dict[str, Any]], None]
-    warn: Callable[[str, dict[str, Any]], None]  # of what an operator should look at
+    report: EventLogger
+    warn: EventLogger  # of what an operator should look at
     limits: ReplicaLimits = field(default_factory=ReplicaLimits)
     tail: TailLimits = field(default_factory=TailLimits)
     storage_limits: StorageLimits = field(default_factory=StorageLimits)
@@ -239,10 +240,7 @@ class Witness:
     ) -> None:
         assert datadir.identity is not None
         self.member_id, self.cluster_id = datadir.identity.member_id, datadir.identity.cluster_id
-        self._folder = datadir.path
-        self._outside, self._settings = outside, settings
-        self._log_worker, self.storage = log_worker, storage
-        self._files = FileWorker(outside.workers.serial("files"), datadir.path)
+        self._settings, self.storage = settings, storage
         self._start = manifest.index  # of the log: all up to here is forgotten
         catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
         self.history = CatalogHistory(Version(manifest.index, manifest.conf_state, catalog))
@@ -261,47 +259,53 @@ class Witness:
         self._told_covers: bool | None = True  # in the log
         self._connected: frozenset[int] = frozenset()
         self._looks_due = 0
-        self._tasks = OwnedTasks()
-        self._connect()
+        self._env = ReplicaEnv(
+            member_id=self.member_id,
+            directory=datadir.path,
+            limits=settings.limits,
+            clock=outside.clock,
+            random=outside.random,
+            disk=outside.disk,
+            file_disk=outside.disk,
+            workers=outside.workers,
+            files=FileWorker(outside.workers.serial("files"), datadir.path),
+            log_worker=log_worker,
+            report=settings.report,
+            warn=settings.warn,
+            applied=self.applied,
+            history=self.history,
+        )
+        self._connect(outside.network)
 
-    def _connect(self) -> None:
-        outside, settings, limits = self._outside, self._settings, self._settings.limits
-        log = LogView(self.storage, _no_snapshot)
-        index = self.applied.index
-        config = core_config(self.member_id, log, outside.random, limits, index, stands_in=True)
-        self.raw = RawNode(config)
-        self.driver = Driver(
-            *(self.member_id, self.raw, self.storage, self._log_worker, self.applied),
-            *(outside.clock, limits, self._tasks),
+    def _connect(self, network: Network) -> None:
+        env, settings = self._env, self._settings
+        self.raw = raw = RawNode(
+            core_config(env, LogView(self.storage, _no_snapshot), stands_in=True)
         )
-        self._ticks = Ticks(
-            self.driver, outside.clock, limits.tick_interval_s, self._tasks, self._each_tick
-        )
-        self._next_segment = NextSegment(self.storage, self._files, self._tasks, settings.warn)
-        self._absences = Absences(outside.clock, self.history, settings.warn)
-        self._port = PeerPort(
-            *(self.raw, self.driver, self.history, self._absences, self._tasks, outside.clock),
-            *(limits, settings.report, settings.found_at),
-        )
+        self.driver = Driver(env, raw, self.storage)
+        interval_s = env.limits.tick_interval_s
+        self._ticks = Ticks(self.driver, env.clock, interval_s, env.tasks, self._each_tick)
+        self._next_segment = NextSegment(env, self.storage)
+        self._absences = Absences(env)
+        self._port = PeerPort(env, raw, self.driver, self._absences, settings.found_at)
         identity = PeerIdentity(
             self.cluster_id, self.member_id, settings.product, settings.peer_urls
         )
         self.transport = PeerTransport(
-            *(outside.network, identity, settings.secret, outside.clock, outside.random),
-            *(TransportLimits(), self._port),
+            network,
+            identity,
+            settings.secret,
+            env.clock,
+            env.random,
+            TransportLimits(),
+            self._port,
             listen_addresses=settings.listen_addresses,
         )
-        self._distances = Distances(self.raw, self.transport, limits, outside.clock, settings.warn)
-        self.calls = WitnessCalls(self.raw, self.transport)
+        self._distances = Distances(env, raw, self.transport)
+        self.calls = WitnessCalls(raw, self.transport)
         self.calls.register(REPORT_CALL, self._serve_space)
-        self.neighbours = Neighbours(
-            *(self.member_id, self.raw, self.history, self.transport, self._absences),
-            identity.versions,
-        )
-        self.addresses = OwnAddresses(
-            *(settings.peer_urls, self._folder, outside.disk, self._files, self.neighbours),
-            *(self.calls, outside.clock, limits.request_timeout_s),
-        )
+        self.neighbours = Neighbours(env, raw, self.transport, self._absences, identity.versions)
+        self.addresses = OwnAddresses(env, settings.peer_urls, self.neighbours, self.calls)
         self._whereabouts = Whereabouts(self.transport, self.calls)
         self.driver.connect(self.transport, self, self, self, self, self)
         self._port.connect(self.transport, self.calls, self, self.removed.set)
@@ -315,28 +319,28 @@ class Witness:
         """
         try:
             async with asyncio.TaskGroup() as tasks:
-                self._tasks.bind(tasks)
+                self._env.tasks.bind(tasks)
                 for work in (
                     self._apply_all(),
                     self.transport.run(listening),
                     self._whereabouts.run(),
                     self._ticks.run(),
                     self._look_after_log(),
-                    self._tasks.failure(),
+                    self._env.tasks.failure(),
                 ):
                     tasks.create_task(work)
                 self.driver.kick()
         except BaseExceptionGroup as group:
             raise group.exceptions[0] from None
         finally:
-            self._tasks.release()
+            self._env.tasks.release()
             self.driver.stop()
 
     async def close(self) -> None:
         """Close files and threads; ``run`` has ended."""
-        await self._log_worker.run(self.storage.close)
-        self._log_worker.close()
-        self._files.close()
+        await self._env.log_worker.run(self.storage.close)
+        self._env.log_worker.close()
+        self._env.files.close()
 
     def _each_tick(self, _late: bool) -> None:
         self._absences.check()
@@ -370,7 +374,9 @@ class Witness:
     def disk_space(self) -> SpaceReport:
         """Return the state of this witness's disk. Raises DiskFailed."""
         owed_bytes = self.storage.unallocated_bytes
-        return SpaceReport.measure(self._outside.disk, self._folder, owed_bytes, self.applied.index)
+        return SpaceReport.measure(
+            self._env.disk, self._env.directory, owed_bytes, self.applied.index
+        )
 
     async def _serve_space(self, _payload: bytes) -> bytes:
         return self.disk_space().encode()
@@ -385,9 +391,9 @@ class Witness:
             return
         self._leader_told = leader_id
         leader = f"{leader_id:x}" if leader_id else "none"
-        self._settings.report("raft", {"term": self.raw.term, "leader": leader})
+        self._env.report("raft", {"term": self.raw.term, "leader": leader})
         if leader_id == self.member_id:
-            self._settings.report("a server gets from here what it lacks, then it leads", {})
+            self._env.report("a server gets from here what it lacks, then it leads", {})
 
     def confirmed(self, context: bytes, index: int) -> None:
         """Nobody reads here."""
@@ -451,8 +457,8 @@ class Witness:
             )
             await when_space_allows(partial(self._store, manifest))
             install = partial(self.storage.install, manifest)
-            installed = await when_space_allows(lambda: self._log_worker.run(install))
-            self._files.run(self.storage.publish_install(installed))
+            installed = await when_space_allows(lambda: self._env.log_worker.run(install))
+            self._env.files.run(self.storage.publish_install(installed))
             self.history.reset(Version(snapshot.index, snapshot.conf_state, catalog))
             self._start = snapshot.index
             self.applied.advance(max(snapshot.index, self.applied.index))
@@ -460,8 +466,8 @@ class Witness:
         self.busy = False
 
     async def _store(self, manifest: Manifest) -> None:
-        disk, folder = self.storage.reserve.disk, self._folder
-        await self._files.run(lambda: manifests.store(disk, folder, manifest))
+        disk, folder = self.storage.reserve.disk, self._env.directory
+        await self._env.files.run(lambda: manifests.store(disk, folder, manifest))
 
     # --- the log's start ----------------------------------------------------------------------
     async def _look_after_log(self) -> None:
@@ -508,8 +514,8 @@ class Witness:
             term = self.storage.term(index)
             manifest = Manifest(1, index, term, version.conf_state, payload)
             await self._store(manifest)
-            compaction = await self._log_worker.run(lambda: self.storage.compact(manifest))
-            self._files.run(self.storage.publish_compact(compaction))
+            compaction = await self._env.log_worker.run(lambda: self.storage.compact(manifest))
+            self._env.files.run(self.storage.publish_compact(compaction))
             self._start = index
             self.history.trim(index)
 
@@ -520,19 +526,19 @@ class Witness:
             return
         self._told_covers = covers
         if covers:
-            self._settings.report("every server has, or can get from here, what it lacks", {})
+            self._env.report("every server has, or can get from here, what it lacks", {})
             return
         remedy = "do not stop the server that leads before the other one has caught up"
         if covers is None:
             event = "a server has not told what it has: it may lack more than this witness keeps"
-            self._settings.warn(event, {"remedy": f"see that both servers run, and {remedy}"})
+            self._env.warn(event, {"remedy": f"see that both servers run, and {remedy}"})
             return
         fields = {
             "lacks_from": self.tail.least_known() + 1,
             "kept_from": self._start + 1,
             "remedy": remedy,
         }
-        self._settings.warn("a server lacks more than this witness keeps", fields)
+        self._env.warn("a server lacks more than this witness keeps", fields)
 
 
 def _no_snapshot(_to: int) -> Snapshot:

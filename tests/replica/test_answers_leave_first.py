@@ -18,9 +18,8 @@ from dqlite_py.raft import (
     Role,
 )
 from dqlite_py.replica.driver import Driver
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.read_index import AppliedIndex
 from tests.kit.loop import run_virtual
+from tests.kit.replica_env import partial_env
 
 TURNS = 3  # the answer leaves at the end of this one, or of the next two if a task writes it
 
@@ -56,8 +55,7 @@ def drive(core: Any, around: Any, log_worker: Any = None) -> Driver:
         last_index=lambda: 0,
         publish=lambda _result: None,
     )
-    clock: Any = None
-    driver = Driver(1, core, storage, log_worker, AppliedIndex(0), clock, ReplicaLimits(), around)
+    driver = Driver(partial_env(log_worker=log_worker, tasks=around), core, storage)
     driver.connect(*[around] * 6)
     return driver
 

@@ -23,6 +23,7 @@ from dqlite_py.replica.driver import Driver
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.read_index import AppliedIndex
 from tests.kit.loop import run_virtual
+from tests.kit.replica_env import partial_env
 
 DELAY_S = 0.005
 
@@ -130,13 +131,12 @@ def test_who_waits_for_company(role: Role, kind: EntryKind, last_index: int, wai
         storage: Any = SimpleNamespace(
             initial_state=lambda: (HardState(), None), first_index=lambda: 1, last_index=lambda: 0
         )
-        nobody: Any = None
         applied: list[Message] = []
         limits = ReplicaLimits()
         around: Any = SimpleNamespace(
             fail=pytest.fail, flush=lambda: None, check=lambda: None, submit=applied.append
         )
-        driver = Driver(1, core, storage, nobody, AppliedIndex(0), nobody, limits, around)
+        driver = Driver(partial_env(limits=limits, tasks=around), core, storage)
         driver.connect(*[around] * 6)
         for _ in range(2):
             driver.kick()

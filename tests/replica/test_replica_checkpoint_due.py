@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.limits import ReplicaLimits
+from tests.kit.replica_env import partial_env
 
 LIMITS = ReplicaLimits()
 MIB = 1 << 20
@@ -17,9 +18,7 @@ def test_what_came_during_a_checkpoint_counts_once_the_saved_pages_are_freed() -
     database = SimpleNamespace(saved_bytes=18 * MIB)
     databases = SimpleNamespace(wal_bytes=37 * MIB, hosted=[SimpleNamespace(db=database)])
     others: Any = SimpleNamespace(index=0)
-    checkpointer = Checkpointer(
-        cast(Any, databases), others, others, others, others, others, LIMITS, others, others
-    )
+    checkpointer = Checkpointer(partial_env(), cast(Any, databases), others, others, others)
     checkpointer._held_bytes = database.saved_bytes  # as a complete checkpoint leaves it
     database.saved_bytes, databases.wal_bytes = 0, LIMITS.steps_wal_bytes_max
     checkpointer.poke()

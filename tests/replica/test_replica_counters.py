@@ -16,6 +16,7 @@ from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
 from dqlite_py.replica.snapshot_receiver import Installer
 from tests.kit.loop import SimClock, run_virtual
+from tests.kit.replica_env import partial_env
 
 
 def test_a_read_that_nobody_confirms_is_slow_first_and_failed_then() -> None:
@@ -69,17 +70,10 @@ def test_entries_that_take_long_to_apply_are_counted_and_told() -> None:
             role=Role.LEADER,
         )
         clock, limits = SimClock(asyncio.get_running_loop()), ReplicaLimits(slow_apply_s=0.2)
-        applier = Applier(
-            around,
-            applied,
-            around,
-            around,
-            around,
-            clock,
-            counters,
-            limits,
-            report,
+        env = partial_env(
+            applied=applied, clock=clock, counters=counters, limits=limits, warn=report
         )
+        applier = Applier(env, around, around, around, around)
         applier.connect(around, around, around)
         running = asyncio.ensure_future(applier.run())
         entry = Entry(term=1, index=5, kind=EntryKind.CONF_CHANGE, data=b"")
@@ -107,14 +101,13 @@ def test_a_snapshot_is_shown_as_being_installed_until_it_is() -> None:
             raise Stop
 
         installer = Installer(
+            partial_env(applied=AppliedIndex(1), counters=counters),
             SimpleNamespace(take=take),  # type: ignore[arg-type]
             SimpleNamespace(),  # type: ignore[arg-type]
             SimpleNamespace(lock=lock),  # type: ignore[arg-type]
             SimpleNamespace(idle=done),  # type: ignore[arg-type]
-            AppliedIndex(1),
             SimpleNamespace(),  # type: ignore[arg-type]
             SimpleNamespace(),  # type: ignore[arg-type]
-            counters,
         )
         message = Message(MessageKind.STORAGE_APPEND)
         installing = asyncio.ensure_future(installer.install(message))

@@ -16,6 +16,7 @@ from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.status.findings import Answer, Sight, findings
 from tests.kit.loop import run_virtual
 from tests.kit.raft_cluster import Cluster
+from tests.kit.replica_env import partial_env
 from tests.kit.sim_cluster import SimCluster
 
 
@@ -62,7 +63,8 @@ def distances(
         told.append((facts["peer"], facts["remedy"]))
 
     core = Cluster((1, *around.peers()), check_quorum=True)[1]
-    return Distances(core, cast(Any, around), limits, cast(Any, LeapingClock()), warn), core
+    env = partial_env(limits=limits, clock=LeapingClock(), warn=warn)
+    return Distances(env, core, cast(Any, around)), core
 
 
 @pytest.mark.parametrize(

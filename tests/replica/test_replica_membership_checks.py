@@ -27,8 +27,6 @@ from dqlite_py.errors import (
 from dqlite_py.raft import ConfChange, ConfChangeKind, ProposalDropped
 from dqlite_py.replica.catalog import Catalog, decode, encode, pack_member, unpack_member
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.counters import ReplicaCounters
-from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.member_changes import (
     ChangeContext,
     apply_change,
@@ -38,6 +36,7 @@ from dqlite_py.replica.member_changes import (
 )
 from dqlite_py.replica.membership import Membership
 from tests.kit.loop import run_virtual
+from tests.kit.replica_env import partial_env
 
 
 def member(
@@ -179,18 +178,8 @@ def membership(core: Core, there: Catalog, reachable: Callable[[int], bool]) -> 
         connected=lambda: {each.id for each in there.members if reachable(each.id)},
     )
     raw: Any = core
-    return Membership(
-        1,
-        raw,
-        around,
-        around,
-        around,
-        around,
-        around,
-        ReplicaLimits(),
-        Random(1),
-        ReplicaCounters(),
-    )
+    env = partial_env(history=around, clock=around, random=Random(1))
+    return Membership(env, raw, around, around, around)
 
 
 LEARNER = member(4, learner=True)

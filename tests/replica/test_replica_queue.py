@@ -24,6 +24,7 @@ from dqlite_py.replica.pipeline import Pipeline
 from dqlite_py.replica.space_ledger import SpaceLedger
 from dqlite_py.sqlite.database import BatchOutcome
 from tests.kit.loop import run_virtual
+from tests.kit.replica_env import partial_env
 
 LIMITS = replace(ReplicaLimits(), queue_commands_max=2, queue_bytes_max=100, batch_bytes_max=10)
 
@@ -73,17 +74,14 @@ class World:
             is_set=self.has_room, fail=self.failures.append,
         )  # fmt: skip
         self.pipeline = Pipeline(
+            partial_env(limits=LIMITS, clock=around, tasks=around, applied=around),
             hosted,
-            LIMITS,
-            around,
-            around,
             around,
             around,
             around,
             refused=lambda _: None,
             transaction_bytes=lambda: LIMITS.entry_frames_bytes_max,
             deltas=lambda: False,
-            applied=around,
             ledger=SpaceLedger(lambda _: None, around.now_s),
         )
 

@@ -27,7 +27,6 @@ from dqlite_py.raft import ConfState
 from dqlite_py.replica import catalog, entries
 from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.snapshot_messages import (
     SnapshotChunk,
     SnapshotFile,
@@ -41,6 +40,7 @@ from dqlite_py.replica.snapshot_messages import (
 )
 from dqlite_py.replica.snapshot_receiver import SnapshotSink
 from tests.kit.disk import SimulatedDisk
+from tests.kit.replica_env import partial_env
 
 IMAGES = {"etcd": Random(1).randbytes(300), "app": Random(2).randbytes(90)}
 CHUNK_BYTES = 128
@@ -85,7 +85,9 @@ def new_sink(disk: SimulatedDisk) -> SnapshotSink:
     )
     worker: Any = InlineWorker()
     clock: Any = SimpleNamespace(now_s=lambda: 0.0)
-    return SnapshotSink(databases, disk, disk, worker, clock, ReplicaCounters())
+    return SnapshotSink(
+        partial_env(disk=disk, file_disk=disk, files=worker, clock=clock), databases
+    )
 
 
 def receive(calls: list[tuple[str, bytes]]) -> tuple[bool, dict[str, bytes]]:

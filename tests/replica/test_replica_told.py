@@ -14,6 +14,7 @@ from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.peer_port import QUIET_S, STRANGERS_MAX, Strangers
 from dqlite_py.replica.reachability import Neighbours
+from tests.kit.replica_env import partial_env
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import isolate, leader_of, others_than, play, put
 
@@ -69,7 +70,7 @@ def test_why_a_member_waits_though_it_reaches_the_others(
         connected=lambda: frozenset((2,)),
         inbound_members=lambda: frozenset(inbound),
     )
-    wait = Neighbours(1, around, around, around, around, SPOKEN).why_not_ready()
+    wait = Neighbours(partial_env(history=around), around, around, around, SPOKEN).why_not_ready()
     assert wait.reason == reason
     assert remedy in wait.remedy
 

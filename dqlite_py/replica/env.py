@@ -1,0 +1,44 @@
+"""The environment that all components of one replica or witness share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import field
+from typing import Any
+
+from dqlite_py.records import dataclass
+from dqlite_py.replica.catalog import CatalogHistory
+from dqlite_py.replica.counters import ReplicaCounters
+from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.owned_tasks import OwnedTasks
+from dqlite_py.replica.read_index import AppliedIndex
+from dqlite_py.seams import Clock, Disk, Random, Worker, Workers
+
+EventLogger = Callable[[str, dict[str, Any]], None]
+"""A function that logs an event, given its message and its structured fields."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaEnv:
+    """The seams, limits, loggers and applied state that nearly every component needs.
+
+    Components that do work are not in here. A constructor takes those as explicit arguments, so
+    its signature shows which other components it calls.
+    """
+
+    member_id: int
+    directory: str  # the path of the data directory
+    limits: ReplicaLimits
+    clock: Clock
+    random: Random
+    disk: Disk
+    file_disk: Disk  # holds SQLite's files; differs from ``disk`` only in simulations
+    workers: Workers
+    files: Worker  # the thread for file operations other than log writes
+    log_worker: Worker  # the thread that writes the Raft log
+    report: EventLogger  # logs routine events
+    warn: EventLogger  # logs events that need an operator's attention
+    applied: AppliedIndex
+    history: CatalogHistory
+    tasks: OwnedTasks = field(default_factory=OwnedTasks)
+    counters: ReplicaCounters = field(default_factory=ReplicaCounters)
