@@ -285,7 +285,7 @@ def test_a_failure_is_told_to_the_application(tmp_path: Path, has_callback: bool
     assert member is not None
     assert member._loop is not None
     error = DiskFailed(path="wal", detail="made up")
-    member._loop.call_soon_threadsafe(member.directory._tasks.fail, error)
+    member._loop.call_soon_threadsafe(member.directory._env.tasks.fail, error)
     eventually(lambda: not member._thread.is_alive(), "the member ends")
     with pytest.raises(dqlite_py.OperationalError):
         connection.execute("SELECT 1")

@@ -11,7 +11,7 @@ MUTANTS: Final = (
         name="executes-before-own-no-op-is-applied",
         within="Leadership.check",
         old="""
-            if leads and (not self.term) and (self._applied.index >= raw.term_start_index):
+            if leads and (not self.term) and (self._env.applied.index >= raw.term_start_index):
                 self._start_term()
                 for seat in self._seats.values():
                     seat.start_index = raw.term_start_index
@@ -20,7 +20,7 @@ MUTANTS: Final = (
             if leads and (not self.term):
                 self._start_term()
                 for seat in self._seats.values():
-                    seat.start_index = self._applied.index
+                    seat.start_index = self._env.applied.index
         """,
         slip="a leader leads from the moment it is elected",
         breaks="rule 1: nothing executes until the no-op of the own term is applied",
@@ -80,7 +80,7 @@ MUTANTS: Final = (
     Mutant(
         name="sql-before-replay-is-done",
         within="StateChanges.check_replayed",
-        old="self.replayed or self._applied.index < self._replay_target",
+        old="self.replayed or self._env.applied.index < self._replay_target",
         new="self.replayed",
         slip="the file is there, so it can be opened",
         breaks="rule 2: no SQL before everything durably committed is in place",

@@ -63,8 +63,8 @@ MUTANTS: Final = (
     Mutant(
         name="any-catalogue-change-invalidates-the-stage",
         within="SnapshotSource.current",
-        old="self._history.first_with(to)",
-        new="self._history.latest.index",
+        old="self._env.history.first_with(to)",
+        new="self._env.history.latest.index",
         slip="every version of the catalogue is taken for a change of members",
         breaks="rule 27: a change of the catalogue never restarts a snapshot",
         chosen_from="design",

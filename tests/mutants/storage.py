@@ -386,7 +386,7 @@ MUTANTS: Final = (
     Mutant(
         name="full-leader-keeps-leading",
         within="FullLeader.check",
-        old="self._tasks.spawn(self._hand_over())",
+        old="self._env.tasks.spawn(self._hand_over())",
         new="",
         slip="the others commit without it",
         breaks="a leader that cannot append hands over",

@@ -151,7 +151,7 @@ def test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_goes(
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         changes = leader.parts.changes
-        changes._files = SleepyWorker(changes._files, 0.1)
+        changes._env = replace(changes._env, files=SleepyWorker(changes._env.files, 0.1))
         trace = leader.disk.trace
         removal = f"unlink {leader.path}/raft/"
         number = 0

@@ -207,7 +207,7 @@ def test_a_lone_server_misses_no_page_that_its_log_has_whole_later_on(
         assert len(deltas_in(leader)) > 0
         if is_cured:
             leadership = leader.parts.leadership
-            leadership._limits = replace(PATIENT, deltas=False)
+            leadership._env = replace(leadership._env, limits=replace(PATIENT, deltas=False))
             leadership.versions_changed()
             await write(leader, "app", "UPDATE t SET b = 'third'")
         await leader.crash()
