@@ -11,7 +11,7 @@ JEPSEN := $(VENV)/.jepsen-installed
 BENCH := $(VENV)/.bench-installed
 LIBRARIES := $(VENV)/.libraries-installed
 
-.PHONY: help venv demo check test lowest release-check lint transcripts sim alchemy django kubernetes jepsen proto pins bench bench-sql profile diff dist clean
+.PHONY: help venv demo check test lowest release-check coverage lint transcripts sim alchemy django kubernetes jepsen proto pins bench bench-sql profile diff dist clean
 
 help:
 	@echo "make demo           three servers on this machine, a guided tour (installs what it needs)"
@@ -26,6 +26,7 @@ help:
 	@echo "make kubernetes     a day of Kubernetes, also on the real etcd; KUBERNETES=--short is quicker"
 	@echo "make diff           ten minutes of random requests against this server and the real etcd"
 	@echo "make release-check  what no test notices: breakages of the code, branches, calls and texts"
+	@echo "make coverage       branch coverage of raft, journal, vfs and replica; part of release-check"
 	@echo "make jepsen         faults and noisy neighbours on real servers, twenty minutes"
 	@echo "make bench          throughput, latency and costs beside the real etcd, a quarter of an hour"
 	@echo "make bench-sql      SQL beside plain sqlite3, two minutes"
@@ -100,11 +101,24 @@ pins: $(RUNTIME)
 	$(PIP) uv
 	$(BIN)/python deploy/pin_requirements.py $(PINS)
 
-# Three judges, each an hour or less; it prints what it misses.
+# Three checks of the tests themselves. Each takes up to an hour and prints the gaps that it finds.
 release-check: $(DEV)
 	$(BIN)/python -m tests.mutants
 	$(BIN)/python -m tests.surface
-	$(BIN)/python -m tests.branches
+	$(MAKE) coverage
+
+# A fixed hash seed keeps the iteration order of sets from changing the course of a simulation.
+COVERAGE_RUN := PYTHONHASHSEED=0 $(BIN)/python -m coverage run
+# Server processes are not measured. The transcripts are left out because they may be absent.
+COVERAGE_TESTS := -m 'not process' --ignore=tests/raft/test_raft_transcripts.py \
+	$(addprefix tests/,raft journal vfs sqlite replica backup changes cluster peers simulation sql)
+
+coverage: $(DEV)
+	rm -rf build/coverage
+	$(COVERAGE_RUN) -m pytest -q $(COVERAGE_TESTS)
+	$(COVERAGE_RUN) -m tests.simulation --seeds 20 --virtual-seconds 8 --operations 200
+	$(BIN)/python -m coverage combine --quiet
+	$(BIN)/python -m coverage report
 
 lint: $(DEV)
 	$(BIN)/ruff check
