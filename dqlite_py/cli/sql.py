@@ -130,7 +130,7 @@ class Shell:
         return self._servers
 
     def make(self) -> None:
-        """Create and open the database that ``--create`` named, if pending. Raises ScriptAborted."""
+        """Create and open the database of ``--create``, if pending. Raises ScriptAborted."""
         database, self._unmade = self._unmade, ""
         if database:
             try:
