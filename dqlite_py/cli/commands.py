@@ -8,9 +8,28 @@ from io import StringIO
 
 import click
 
-from dqlite_py.cli.main import COMMANDS, EXIT_REFUSED, EXIT_USAGE, collector_spared, complain
 from dqlite_py.cli.nearest import GuidedGroup
+from dqlite_py.cli.startup import collector_spared
 from dqlite_py.system.escaping import escape_controls
+
+# Subcommands are imported on use, so that a server does not load tables and progress bars.
+COMMANDS = {
+    "certificate": ("dqlite_py.cli.certificate", "Issue certificates for users; replace the CA."),
+    "completion": ("dqlite_py.cli.manual:completion", "Print what completes commands in a shell."),
+    "demo": ("dqlite_py.cli.demo", "Start three servers here and show what they do."),
+    "export": ("dqlite_py.cli.transfer:export_command", "Write a snapshot for k3s or etcd."),
+    "import": ("dqlite_py.cli.transfer:import_command", "Import from k3s, etcd or MicroK8s."),
+    "leader": ("dqlite_py.cli.members:leader", "Move leadership."),
+    "manual": ("dqlite_py.cli.manual:manual", "Write the manual pages of all commands."),
+    "member": ("dqlite_py.cli.members", "List, add, update, remove and promote members."),
+    "server": ("dqlite_py.cli.server", "Run a server."),
+    "service": ("dqlite_py.cli.service", "Have systemd keep a server running here."),
+    "snapshot": ("dqlite_py.cli.snapshot", "Save a whole cluster to a file, and have it back."),
+    "sql": ("dqlite_py.cli.sql", "Run SQL on a database of a cluster."),
+    "status": ("dqlite_py.cli.status", "Show the state of servers."),
+    "token": ("dqlite_py.cli.token", "Show or make the secret that new servers join with."),
+    "top": ("dqlite_py.cli.top", "Show a cluster and its last hour, live."),
+}
 
 
 class LazyGroup(GuidedGroup):
@@ -70,12 +89,12 @@ def run(arguments: Sequence[str] | None) -> int:
     except click.UsageError as error:
         error.show(usage := StringIO())
         click.echo(escape_controls(usage.getvalue()), err=True, nl=False)
-        return EXIT_USAGE
+        return error.exit_code
     except click.ClickException as error:
         click.echo(f"dqlite-py: {escape_controls(error.format_message())}", err=True)
-        return EXIT_REFUSED
+        return error.exit_code
     except click.Abort as error:
         if isinstance(error.__cause__, KeyboardInterrupt):
-            complain("interrupted")
-        return EXIT_REFUSED
+            click.echo("dqlite-py: interrupted", err=True)
+        return 1
     return result if isinstance(result, int) else 0

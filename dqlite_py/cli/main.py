@@ -6,53 +6,19 @@ Exit codes: 0 for success or a requested stop, 1 for a failure, 2 for wrong usag
 from __future__ import annotations
 
 import errno
-import gc
 import os
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Final
 
+from dqlite_py.cli.startup import COMPLETING, collector_spared
 from dqlite_py.errors import CorruptFile, DqliteError, InvalidSetting, StartRefused
 from dqlite_py.system.escaping import escape_controls
 
 STDOUT = 1
 NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EIO}
-COMPLETING = "_DQLITE_PY_COMPLETE"  # a shell sets this variable to request completions
-NEW_OBJECTS, SELDOM = 2_500, 1_000
 EXIT_REFUSED = 1
 EXIT_USAGE = 2
-
-# Subcommands are imported on use, so that a server does not load tables and progress bars.
-COMMANDS = {
-    "certificate": ("dqlite_py.cli.certificate", "Issue certificates for users; replace the CA."),
-    "completion": ("dqlite_py.cli.manual:completion", "Print what completes commands in a shell."),
-    "demo": ("dqlite_py.cli.demo", "Start three servers here and show what they do."),
-    "export": ("dqlite_py.cli.transfer:export_command", "Write a snapshot for k3s or etcd."),
-    "import": ("dqlite_py.cli.transfer:import_command", "Import from k3s, etcd or MicroK8s."),
-    "leader": ("dqlite_py.cli.members:leader", "Move leadership."),
-    "manual": ("dqlite_py.cli.manual:manual", "Write the manual pages of all commands."),
-    "member": ("dqlite_py.cli.members", "List, add, update, remove and promote members."),
-    "server": ("dqlite_py.cli.server", "Run a server."),
-    "service": ("dqlite_py.cli.service", "Have systemd keep a server running here."),
-    "snapshot": ("dqlite_py.cli.snapshot", "Save a whole cluster to a file, and have it back."),
-    "sql": ("dqlite_py.cli.sql", "Run SQL on a database of a cluster."),
-    "status": ("dqlite_py.cli.status", "Show the state of servers."),
-    "token": ("dqlite_py.cli.token", "Show or make the secret that new servers join with."),
-    "top": ("dqlite_py.cli.top", "Show a cluster and its last hour, live."),
-}
-
-
-@contextmanager
-def collector_spared() -> Iterator[None]:
-    """Run the garbage collector rarely during imports, which saves a tenth of the startup time."""
-    usual = gc.get_threshold()
-    gc.set_threshold(NEW_OBJECTS, SELDOM, SELDOM)
-    try:
-        yield
-    finally:
-        gc.set_threshold(*usual)
-
 
 # See decision 3 in docs/decisions: a member that only caught up may have forgotten a vote.
 AFTER_DAMAGE: Final = (

@@ -10,8 +10,8 @@ from typing import Final
 import click
 from click.shell_completion import get_completion_class
 
-from dqlite_py.cli.main import COMPLETING
 from dqlite_py.cli.nearest import GuidedCommand
+from dqlite_py.cli.startup import COMPLETING
 from dqlite_py.version import PRODUCT_VERSION
 
 SHELLS: Final = ("bash", "zsh", "fish")

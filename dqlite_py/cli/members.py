@@ -8,19 +8,11 @@ from typing import Any
 
 import click
 
-from dqlite_py.cli.endpoints import (
-    LOOK,
-    CallRefused,
-    ClientTls,
-    call,
-    endpoint_options,
-    find_member,
-    list_members,
-    parse_endpoints,
-    told_members,
-)
+from dqlite_py.cli.diagnosis import LOOK
+from dqlite_py.cli.endpoints import CallRefused, ClientTls, endpoint_options, parse_endpoints
 from dqlite_py.cli.nearest import GuidedGroup
 from dqlite_py.cli.output import print_rows, print_table
+from dqlite_py.cli.rpc import call, find_member, told_members
 from dqlite_py.cli.survey import survey
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.status.findings import Sight, name_of
@@ -45,7 +37,7 @@ def command() -> None:
 @endpoint_options
 def list_command(endpoints: str, tls: ClientTls, output: str) -> None:
     """List the members of the cluster."""
-    _print(list_members(parse_endpoints(endpoints, tls)), output)
+    _print(told_members(parse_endpoints(endpoints, tls))[1], output)
 
 
 @command.command("add")

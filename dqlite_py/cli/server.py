@@ -9,7 +9,6 @@ import click
 
 from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags, values
 from dqlite_py.cli.process import run_server
-from dqlite_py.cli.process import why_stopped as why_stopped  # programs import it from here
 from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, SETTINGS, UNSERVED, names_of, nearest
 from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 

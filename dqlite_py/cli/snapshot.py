@@ -25,13 +25,13 @@ from dqlite_py.backup.verify import verify as verify_backups
 from dqlite_py.cli.endpoints import (
     CallRefused,
     ClientTls,
-    Conversation,
     Target,
     endpoint_options,
     parse_endpoints,
 )
 from dqlite_py.cli.nearest import GuidedGroup
 from dqlite_py.cli.output import print_rows, print_table
+from dqlite_py.cli.rpc import Conversation
 from dqlite_py.cli.snapshot_options import (
     FOLDER,
     IDENTITY,

@@ -15,14 +15,8 @@ from dqlite_py.backup import scratch
 from dqlite_py.backup.archive import Archive, SavedDatabase, SnapshotRefused, reading
 from dqlite_py.backup.restore import BUMP_MAX, Backup, Revisions, restore
 from dqlite_py.backup.rewind import Target as RecoveryTarget
-from dqlite_py.cli.endpoints import (
-    ClientTls,
-    Target,
-    advised,
-    caller,
-    connection_options,
-    parse_endpoints,
-)
+from dqlite_py.cli.diagnosis import advised
+from dqlite_py.cli.endpoints import ClientTls, Target, caller, connection_options, parse_endpoints
 from dqlite_py.cli.snapshot_options import (
     FOLDER,
     IDENTITY,
@@ -41,8 +35,8 @@ from dqlite_py.cluster.first_start import found as founding
 from dqlite_py.config import load
 from dqlite_py.replica.catalog import PRIMARY
 from dqlite_py.sqlite import change_log
-from dqlite_py.status.wording import printable
 from dqlite_py.system.disk import OsDisk
+from dqlite_py.system.escaping import printable
 from dqlite_py.system.ownership import as_owner_of
 
 TIMEOUT_S: Final = 10.0

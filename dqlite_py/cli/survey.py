@@ -8,17 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Final, TypeVar
 
-from dqlite_py.cli.endpoints import (
-    LOOK,
-    SILENT,
-    CallRefused,
-    ClientTls,
-    Conversation,
-    Target,
-    Unanswered,
-    certificate_of,
-    parse_endpoints,
-)
+from dqlite_py.cli.diagnosis import LOOK, SILENT, certificate_of
+from dqlite_py.cli.endpoints import CallRefused, ClientTls, Target, parse_endpoints
+from dqlite_py.cli.rpc import Conversation, Unanswered
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import Answer, Sight, Silence, addresses
 

@@ -22,13 +22,12 @@ from dqlite_py.cli.endpoints import (
     CallRefused,
     ClientTls,
     Target,
-    Unanswered,
-    call_any,
     connection_options,
     parse_endpoints,
 )
 from dqlite_py.cli.nearest import GuidedCommand
 from dqlite_py.cli.output import GAP, line_of, width_of
+from dqlite_py.cli.rpc import Unanswered, first_answer
 from dqlite_py.pb.admin_pb2 import OverviewRequest, OverviewResponse
 from dqlite_py.system.escaping import printable
 
@@ -76,7 +75,7 @@ def command(once: bool, interval: float, endpoints: str, tls: ClientTls) -> None
 
 def _look(targets: list[Target]) -> dict[str, Any]:
     try:
-        answer = call_any(targets, OVERVIEW, OverviewRequest(), OverviewResponse)
+        _, answer = first_answer(targets, OVERVIEW, OverviewRequest(), OverviewResponse)
     except Unanswered as error:
         if error.is_unknown:
             raise CallRefused(

@@ -14,17 +14,9 @@ from typing import Final
 
 import click
 
-from dqlite_py.cli.endpoints import (
-    ClientTls,
-    Conversation,
-    Target,
-    Unanswered,
-    call,
-    connection_options,
-    parse_endpoints,
-    told_members,
-)
+from dqlite_py.cli.endpoints import ClientTls, Target, connection_options, parse_endpoints
 from dqlite_py.cli.nearest import GuidedGroup
+from dqlite_py.cli.rpc import Conversation, Unanswered, call, told_members
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.system.escaping import escape_controls
 from dqlite_py.transfer import (

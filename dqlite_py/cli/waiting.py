@@ -10,7 +10,9 @@ from typing import Final
 
 import click
 
-from dqlite_py.cli.endpoints import SILENT, CallRefused, Target, Unanswered, why_unreached
+from dqlite_py.cli.diagnosis import SILENT, why_unreached
+from dqlite_py.cli.endpoints import CallRefused, Target
+from dqlite_py.cli.rpc import Unanswered
 from dqlite_py.client import Error, OutcomeUnknown, TransactionLost
 from dqlite_py.client.servers import Servers
 

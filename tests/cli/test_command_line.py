@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.cli import main as entry
+from dqlite_py.cli.commands import COMMANDS
 from dqlite_py.cli.endpoints import Target, parse_endpoints, parse_member_id
 from dqlite_py.cli.logs import LineFormatter
-from dqlite_py.cli.main import COMMANDS, main
-from dqlite_py.cli.server import why_stopped
+from dqlite_py.cli.main import main
+from dqlite_py.cli.process import why_stopped
 from dqlite_py.errors import CorruptFile, DamagedTail, InvariantBroken, StartRefused
 from dqlite_py.journal import token_file
 from tests.kit.requirements import ROOT_USER
@@ -258,4 +258,3 @@ def test_the_command_line_starts_without_loading_tables_or_grpc() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     )
     assert printed.stdout.strip() == "[]"
-    assert entry.COMMANDS

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.cli.main import COMMANDS, main
+from dqlite_py.cli.commands import COMMANDS
+from dqlite_py.cli.main import main
 from tests.kit.requirements import require_program
 
 

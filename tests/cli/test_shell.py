@@ -24,8 +24,10 @@ from prompt_toolkit.document import Document
 
 from dqlite_py.cli import sql_import
 from dqlite_py.cli.main import main
-from dqlite_py.cli.sql import AT_ONCE_BYTES, DOTS, whole
+from dqlite_py.cli.sql_dots import DOTS
+from dqlite_py.cli.sql_files import AT_ONCE_BYTES
 from dqlite_py.cli.sql_prompt import Words
+from dqlite_py.cli.sql_script import whole
 from dqlite_py.client import Connection
 from tests.kit.fake_sql import FakeSql
 from tests.kit.requirements import program
@@ -517,7 +519,7 @@ def test_an_interrupted_import_says_how_much_is_in(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(Connection, "executemany", interrupted)
-    monkeypatch.setattr("dqlite_py.cli.sql.IMPORTED_ROWS", 2)
+    monkeypatch.setattr("dqlite_py.cli.sql_files.IMPORTED_ROWS", 2)
     path = tmp_path / "long.csv"
     path.write_text("id,name\n" + "".join(f"{n},gin {n}\n" for n in range(5, 10)))
     printed = sql(service, database, "-c", f".import {path} drink")

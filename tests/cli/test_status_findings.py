@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.cli.endpoints import find_member, parse_endpoints
+from dqlite_py.cli.endpoints import parse_endpoints
 from dqlite_py.cli.main import main
+from dqlite_py.cli.rpc import find_member
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from tests.kit.pki import Authority
 from tests.kit.ports import free_ports
@@ -103,7 +104,8 @@ def test_a_member_that_advertises_where_nobody_reaches_it_is_not_taken_for_lost(
 
 
 def test_a_member_that_hangs_is_not_taken_for_a_wrong_port(capsys, monkeypatch) -> None:
-    monkeypatch.setattr("dqlite_py.cli.endpoints.PROBE_TIMEOUT_S", 0.2)
+    for module in ("endpoints", "diagnosis"):
+        monkeypatch.setattr(f"dqlite_py.cli.{module}.PROBE_TIMEOUT_S", 0.2)
     with closing(socket.create_server(("127.0.0.1", 0))) as hanging:
         listed = [member(1, "n1", 4), member(2, "n2", hanging.getsockname()[1])]
         with posing(Pose(1, "n1", members=listed)) as endpoints:

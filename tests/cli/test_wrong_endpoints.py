@@ -15,7 +15,8 @@ import apsw
 import pytest
 
 from dqlite_py.backup import archive
-from dqlite_py.cli.endpoints import advised, parse_endpoints
+from dqlite_py.cli.diagnosis import advised
+from dqlite_py.cli.endpoints import parse_endpoints
 from dqlite_py.cli.main import main
 from dqlite_py.replica.contract import Session
 from dqlite_py.sql.machine import require_quota

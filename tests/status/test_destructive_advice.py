@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from dqlite_py.cli.endpoints import SILENT
+from dqlite_py.cli.diagnosis import SILENT
 from dqlite_py.cli.main import main
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import Answer, Sight, Silence, findings
