@@ -1,1 +1,1 @@
-"""Locks and elections of etcd, made of keys, leases and watches."""
+"""etcd's lock and election services, built on keys, leases and watches."""

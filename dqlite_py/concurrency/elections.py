@@ -1,4 +1,4 @@
-"""v3electionpb.Election: one leader at a time, who tells everyone a value."""
+"""The v3electionpb.Election service: candidates elect one leader, which publishes a value."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Tell = Callable[[election_pb2.LeaderResponse], Awaitable[None]]
 
 
 class Elections:
-    """Campaigns, proclaims and resigns in the name of clients, and observes for them."""
+    """Implements the Campaign, Proclaim, Leader, Observe and Resign calls for clients."""
 
     def __init__(self, line: Line) -> None:
         self._line = line
@@ -33,11 +33,12 @@ class Elections:
     async def campaign(
         self, client: Client, request: election_pb2.CampaignRequest
     ) -> election_pb2.CampaignResponse:
-        """Return once the caller leads; it does until its key or its lease is gone.
+        """Enter the election and return once the caller is the leader.
 
-        A lease that stands in line already keeps its place and takes the new value. The header is
-        that of entering (etcd behaviour). Raises LeaseNotFound, and ElectionNotLeader when the
-        lease ended during the wait, of which etcd says nothing.
+        The caller stays leader until its key is deleted or its lease ends. A lease that is already
+        a candidate keeps its position and takes the new value. The response has the header of the
+        transaction that entered the election (etcd behaviour). Raises LeaseNotFound. Raises
+        ElectionNotLeader if the lease ended during the wait, a case that etcd does not report.
         """
         place = await enter(client, request.name, request.lease, request.value)
         try:
@@ -55,7 +56,10 @@ class Elections:
     async def proclaim(
         self, client: Client, request: election_pb2.ProclaimRequest
     ) -> election_pb2.ProclaimResponse:
-        """Replace the leader's value. Raises LeaderKeyMissing, ElectionNotLeader, LeaseNotFound."""
+        """Replace the value that the election's leader publishes.
+
+        Raises LeaderKeyMissing, ElectionNotLeader or LeaseNotFound.
+        """
         leader = _given(request)
         lease = await lease_of(client, leader.lease)
         done = await client.txn(put_if(leader.key, leader.rev, request.value, lease))
@@ -66,7 +70,7 @@ class Elections:
     async def leader(
         self, client: Client, request: election_pb2.LeaderRequest
     ) -> election_pb2.LeaderResponse:
-        """Return the leader's key and value. Raises ElectionNoLeader."""
+        """Return the key and value of the election's leader. Raises ElectionNoLeader."""
         found = await client.range(oldest(prefix_of(request.name)))
         if not found.kvs:
             raise errors.ElectionNoLeader
@@ -75,19 +79,19 @@ class Elections:
     async def observe(
         self, client: Client, request: election_pb2.LeaderRequest, tell: Tell
     ) -> None:
-        """Tell of the leader, of each value that it proclaims, then of the next leader, and so on.
+        """Stream the current leader, each value that it proclaims, and every later leader.
 
-        Ends only with an error. A leader that comes and goes while the member is busy may be left
-        out (etcd behaviour).
+        The stream ends only with an error. A leader that is elected and resigns while this member
+        is busy may be skipped (etcd behaviour).
         """
         await _Observer(client, prefix_of(request.name), tell).run()
 
     async def resign(
         self, client: Client, request: election_pb2.ResignRequest
     ) -> election_pb2.ResignResponse:
-        """Leave the line; who does not stand in it has nothing to leave (etcd behaviour).
+        """Withdraw a candidate or leader from the election.
 
-        Raises LeaderKeyMissing.
+        Resigning a key that no longer exists succeeds (etcd behaviour). Raises LeaderKeyMissing.
         """
         leader = _given(request)
         done = await client.txn(delete_if(leader.key, leader.rev))
@@ -100,13 +104,13 @@ class Elections:
 
 
 class _Observer:
-    """Follows one election for one client."""
+    """Follows one election and sends each change of leader or value to one client."""
 
     def __init__(self, client: Client, prefix: bytes, tell: Tell) -> None:
         self._client = client
         self._prefix = prefix
         self._tell = tell
-        self._told = b"", 0  # the leader and the change of it that the client knows
+        self._told = b"", 0  # key and mod revision of the leader that the client was sent last
 
     async def run(self) -> None:
         while True:
@@ -119,7 +123,7 @@ class _Observer:
                 await self._await_first(found.header.revision)
 
     async def _await_first(self, revision: int) -> None:
-        """Return when somebody has entered the line, which was empty at ``revision``."""
+        """Wait until a candidate enters the election, which had none at ``revision``."""
 
         async def see(response: rpc.WatchResponse) -> bool:
             return is_over(response) or bool(response.events)
@@ -135,7 +139,7 @@ class _Observer:
         )
 
     async def _follow(self, key: bytes, revision: int) -> None:
-        """Tell of the changes of the leader's key after ``revision`` until it is deleted."""
+        """Send each change of the leader's key after ``revision``, until the key is deleted."""
 
         async def see(response: rpc.WatchResponse) -> bool:
             for event in response.events:
@@ -147,7 +151,7 @@ class _Observer:
         await self._client.watch(rpc.WatchCreateRequest(key=key, start_revision=revision + 1), see)
 
     async def _say(self, header: rpc.ResponseHeader, leader: kv_pb2.KeyValue) -> None:
-        # A successor's value may be older than its predecessor's latest.
+        # Compare the key too: a new leader's mod revision can be lower than the previous leader's.
         key, revision = self._told
         if leader.key != key or leader.mod_revision > revision:
             self._told = leader.key, leader.mod_revision

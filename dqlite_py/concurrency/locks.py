@@ -1,8 +1,9 @@
-"""v3lockpb.Lock: one owner at a time, in the order of arrival; and the line that elections use too.
+"""The v3lockpb.Lock service, and the first-come, first-served queue that elections also use.
 
-Each contender has one key, ``NAME/LEASE`` with the lease in lower-case hexadecimal, bound to the
-lease. Whose key was created first owns the name. Key and order are etcd's own, so every client
-library that takes locks with plain transactions stands in the same line.
+Each contender owns one key, ``NAME/LEASE``, where LEASE is the lease id in lower-case hexadecimal.
+The key is attached to that lease. The contender whose key has the lowest create revision holds the
+lock. The key format and the order are etcd's, so client libraries that implement locks with plain
+transactions wait in the same queue.
 """
 
 from __future__ import annotations
@@ -19,9 +20,10 @@ from dqlite_py.records import dataclass
 
 log = logging.getLogger(__name__)
 
-SESSION_TTL_S = 60  # etcd behaviour: of the lease that a contender without one is granted
-LEAVE_S = 3.0  # for taking back the key of a caller who has gone; its lease does it otherwise
-LOOK_S = 10.0  # for reading on while leadership moves; looking twice does no harm
+SESSION_TTL_S = 60  # TTL of the lease granted to a contender that has none (etcd behaviour)
+# Time limit for deleting the key of a caller that gave up. After that, the key goes with its lease.
+LEAVE_S = 3.0
+LOOK_S = 10.0  # how long a read is retried during a leader change
 LOOK_PAUSE_S = 0.1
 
 _LEADERLESS = (
@@ -33,50 +35,52 @@ _LEADERLESS = (
     errors.RequestTimeout,
 )
 
-# Is told an answer of a watch; returns whether the watch has served its purpose.
+# Receives each response of a watch, and returns True to end the watch.
 See = Callable[[rpc.WatchResponse], Awaitable[bool]]
 
 
 class Client(Protocol):
-    """Calls the store with the rights of whoever asked for the lock, on the member asked.
+    """Access to the keyspace on this member, with the permissions of the client that wants the
+    lock.
 
-    Answers have whole headers. Each call raises what the same call of that client would.
+    Responses have complete headers. Each method raises what the client would get from the same
+    call.
     """
 
     async def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
-        """Read an interval of keys."""
+        """Read a range of keys."""
 
     async def txn(self, request: rpc.TxnRequest) -> rpc.TxnResponse:
-        """Compare, then run one of two lists of operations, atomically."""
+        """Evaluate the compares, then run the success or failure operations, atomically."""
 
     async def delete_range(self, request: rpc.DeleteRangeRequest) -> rpc.DeleteRangeResponse:
-        """Delete an interval of keys."""
+        """Delete a range of keys."""
 
     async def grant(self, request: rpc.LeaseGrantRequest) -> rpc.LeaseGrantResponse:
         """Create a lease."""
 
     async def watch(self, create: rpc.WatchCreateRequest, see: See) -> None:
-        """Watch until ``see`` returns true for an answer; what it raises ends the watch too."""
+        """Pass each watch response to a callback, until the callback returns True or raises."""
 
 
-# --- requests over the keys of one line -----------------------------------------------------------
+# --- requests on the keys of one lock or election -------------------------------------------------
 def prefix_of(name: bytes) -> bytes:
-    """Return what all keys of the line begin with."""
+    """Return the prefix shared by the keys of all contenders for the lock ``name``."""
     return name + b"/"
 
 
 def key_of(name: bytes, lease: int) -> bytes:
-    """Return the key of a contender (etcd behaviour; a negative lease keeps its sign)."""
+    """Return the key of the contender with this lease. As in etcd, a negative id keeps its sign."""
     return prefix_of(name) + format(lease, "x").encode()
 
 
 def end_of(prefix: bytes) -> bytes:
-    """Return the first key after all that begin with a prefix of ``prefix_of``."""
+    """Return the exclusive range end that covers all keys with a ``lock_key_prefix``."""
     return prefix[:-1] + bytes((prefix[-1] + 1,))
 
 
 def oldest(prefix: bytes, *, keys_only: bool = False) -> rpc.RangeRequest:
-    """Ask for the key that was created first."""
+    """Build a range request for the key with the lowest create revision under ``prefix``."""
     return rpc.RangeRequest(
         key=prefix,
         range_end=end_of(prefix),
@@ -88,7 +92,10 @@ def oldest(prefix: bytes, *, keys_only: bool = False) -> rpc.RangeRequest:
 
 
 def next_before(prefix: bytes, revision: int) -> rpc.RangeRequest:
-    """Ask for the newest of the keys that were created before ``revision``, which is above 1."""
+    """Build a range request for the last key under ``prefix`` created before ``revision``.
+
+    ``revision`` must be greater than 1, because a ``max_create_revision`` of 0 means no limit.
+    """
     return rpc.RangeRequest(
         key=prefix,
         range_end=end_of(prefix),
@@ -101,7 +108,7 @@ def next_before(prefix: bytes, revision: int) -> rpc.RangeRequest:
 
 
 def entering(prefix: bytes, key: bytes, lease: int, value: bytes) -> rpc.TxnRequest:
-    """Put ``key`` unless it is there, read it if it is, and find out who is first."""
+    """Build a transaction that creates ``key``, or reads it if it exists, and reads the owner."""
     first = rpc.RequestOp(request_range=oldest(prefix, keys_only=True))
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
     get = rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
@@ -109,19 +116,22 @@ def entering(prefix: bytes, key: bytes, lease: int, value: bytes) -> rpc.TxnRequ
 
 
 def put_if(key: bytes, revision: int, value: bytes, lease: int) -> rpc.TxnRequest:
-    """Put ``key`` if it is the one that was created at ``revision``."""
+    """Build a transaction that puts ``key`` only if its create revision is ``revision``."""
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
     return rpc.TxnRequest(compare=[created_at(key, revision)], success=[put])
 
 
 def delete_if(key: bytes, revision: int) -> rpc.TxnRequest:
-    """Delete ``key`` if it is the one that was created at ``revision``."""
+    """Build a transaction that deletes ``key`` only if its create revision is ``revision``."""
     delete = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key))
     return rpc.TxnRequest(compare=[created_at(key, revision)], success=[delete])
 
 
 def leaving(prefix: bytes, key: bytes, revision: int) -> rpc.TxnRequest:
-    """Delete ``key`` if it was created at ``revision`` and an older one stands before it."""
+    """Build a transaction that deletes a contender's key unless the contender owns the lock.
+
+    The key is deleted only if its create revision is ``revision`` and an older key exists.
+    """
     is_first = rpc.Compare(
         key=prefix,
         range_end=end_of(prefix),
@@ -134,36 +144,36 @@ def leaving(prefix: bytes, key: bytes, revision: int) -> rpc.TxnRequest:
 
 
 def created_at(key: bytes, revision: int) -> rpc.Compare:
-    """Compare the revision at which ``key`` was created; 0 means that it is absent."""
+    """Build a compare that holds if ``key`` was created at ``revision``; 0 means it is absent."""
     return rpc.Compare(
         key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=revision
     )
 
 
-# --- standing in line -----------------------------------------------------------------------------
+# --- waiting in the queue -------------------------------------------------------------------------
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A contender's key in the line."""
+    """A contender for a lock or an election: its key and its position in the queue."""
 
     prefix: bytes
     key: bytes
     lease: int
-    revision: int  # at which the key was created, which is its rank
+    revision: int  # determines the position in the queue
     value: bytes
     is_first: bool
-    header: rpc.ResponseHeader  # of the transaction that entered it
+    header: rpc.ResponseHeader  # of the transaction that enqueued the contender
 
 
 @dataclass(slots=True)
 class _Sharing:
-    """The calls of this member that wait for one and the same key."""
+    """State shared by the calls on this member that wait on behalf of the same contender key."""
 
     waiting: int = 0
-    granted: bool = False  # one of them was told that it is first
+    granted: bool = False  # one of the calls has already been given the lock
 
 
 async def lease_of(client: Client, lease: int) -> int:
-    """Return the lease, or a new one that nobody renews in place of 0 (etcd behaviour)."""
+    """Return ``lease``, or if it is 0, grant a new lease that is never renewed (etcd behaviour)."""
     if lease:
         return lease
     granted = await client.grant(rpc.LeaseGrantRequest(TTL=SESSION_TTL_S))
@@ -171,10 +181,11 @@ async def lease_of(client: Client, lease: int) -> int:
 
 
 async def enter(client: Client, name: bytes, lease: int, value: bytes) -> Place:
-    """Take a place in line; a lease that has one keeps it, so a call may be made again.
+    """Create the contender's key, which adds it to the queue of the lock or election ``name``.
 
-    Raises LeaseNotFound, and what a transaction raises: then the place may be taken all the same,
-    and is not given back, because another call for the same lease may hold it.
+    A lease that is already in the queue keeps its position, so the call is idempotent. Raises
+    LeaseNotFound or any error of a transaction. The key may exist even after an error. It is not
+    deleted then, because another call with the same lease may be using it.
     """
     lease = await lease_of(client, lease)
     prefix, key = prefix_of(name), key_of(name, lease)
@@ -189,18 +200,20 @@ async def enter(client: Client, name: bytes, lease: int, value: bytes) -> Place:
 
 
 class Line:
-    """Waits for places to become the first; one for all locks and elections of a member."""
+    """Makes contenders wait until they own their lock. One instance serves a whole member."""
 
     def __init__(self) -> None:
         self._sharing: dict[tuple[bytes, int], _Sharing] = {}
 
     async def until_first(self, client: Client, place: Place) -> rpc.ResponseHeader:
-        """Return when every place before this one is gone, if this one is still there.
+        """Wait until all older contenders are gone, and return the header of the last read.
 
-        The header returned is that of the last look. Raises SessionExpired when the own key is
-        gone. If the caller gives up, or the wait fails, the key is deleted, provided that it is
-        the one that was entered, is not the first by now, and no other call here waits for it or
-        was given it; when the server stops it is kept: the call can be made again elsewhere.
+        Raises SessionExpired if the contender's own key has been deleted.
+
+        If the caller cancels or the wait fails, the key is deleted, provided that it has not been
+        recreated, has not become the owner, and no other call on this member waits for it or has
+        been given the lock. When the server stops, the key is kept so that the client can retry on
+        another member without losing its position.
         """
         identity = (place.key, place.revision)
         sharing = self._sharing.setdefault(identity, _Sharing())
@@ -226,8 +239,9 @@ class Line:
             if not before.kvs:
                 break
             await _deleted(client, before.kvs[0].key, before.header.revision)
-        # The own lease may have ended meanwhile, and the key with it: who was told to be the first
-        # then would not be (found by Jepsen in etcd 3.4).
+        # The contender's lease may have ended during the wait, which deletes its key. Without this
+        # check it would be given a lock that it does not hold (a bug that Jepsen found in etcd
+        # 3.4).
         own = await _look(client, rpc.RangeRequest(key=place.key, keys_only=True))
         if not own.kvs or own.kvs[0].create_revision != place.revision:
             raise errors.SessionExpired
@@ -235,7 +249,7 @@ class Line:
 
 
 async def _look(client: Client, request: rpc.RangeRequest) -> rpc.RangeResponse:
-    """Read, again while leadership is moving; a caller who has waited long need not begin anew."""
+    """Read a range, retrying during a leader change so that a waiter does not lose its position."""
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + LOOK_S
     while True:
@@ -248,10 +262,10 @@ async def _look(client: Client, request: rpc.RangeRequest) -> rpc.RangeResponse:
 
 
 async def _deleted(client: Client, key: bytes, revision: int) -> None:
-    """Return when ``key``, which is there at ``revision``, may have been deleted since."""
+    """Wait until ``key``, which exists at ``revision``, may have been deleted."""
 
     async def see(response: rpc.WatchResponse) -> bool:
-        # What compaction has taken from sight is looked for again.
+        # If compaction cancels the watch, the caller reads the queue again.
         return is_over(response) or any(
             event.type == kv_pb2.Event.DELETE for event in response.events
         )
@@ -265,15 +279,15 @@ async def _deleted(client: Client, key: bytes, revision: int) -> None:
 
 
 def is_over(response: rpc.WatchResponse) -> bool:
-    """Whether compaction has ended a watch; raise WatchCanceled if something else has."""
+    """Return whether compaction canceled the watch; raise WatchCanceled for any other cause."""
     if response.canceled and not response.compact_revision:
         raise errors.WatchCanceled
     return response.canceled
 
 
 async def _leave(client: Client, place: Place) -> None:
-    # Not once it is the first: another call for its lease, here or on another member, may have been
-    # told so, and would hold the lock together with the next in line.
+    # The key is not deleted once it owns the lock. Another call with the same lease, on any member,
+    # may have been given the lock, and would then hold it at the same time as the next contender.
     try:
         async with asyncio.timeout(LEAVE_S):
             await client.txn(leaving(place.prefix, place.key, place.revision))
@@ -283,16 +297,17 @@ async def _leave(client: Client, place: Place) -> None:
 
 
 class Locks:
-    """Takes and releases locks in the name of clients."""
+    """Implements the Lock and Unlock calls for clients."""
 
     def __init__(self, line: Line) -> None:
         self._line = line
 
     async def lock(self, client: Client, request: lock_pb2.LockRequest) -> lock_pb2.LockResponse:
-        """Return once the caller owns the lock; it does until its key or its lease is gone.
+        """Return once the caller owns the lock.
 
-        A lease that owns the lock already gets it at once. Raises LeaseNotFound, and
-        SessionExpired when the lease ended during the wait.
+        The caller owns it until its key is deleted or its lease ends. If the lease already owns the
+        lock, the call returns immediately. Raises LeaseNotFound, or SessionExpired if the lease
+        ended during the wait.
         """
         place = await enter(client, request.name, request.lease, b"")
         header = place.header
@@ -303,9 +318,9 @@ class Locks:
     async def unlock(
         self, client: Client, request: lock_pb2.UnlockRequest
     ) -> lock_pb2.UnlockResponse:
-        """Delete the key that Lock returned; it need not be there (etcd behaviour).
+        """Release a lock by deleting the key that Lock returned.
 
-        Raises EmptyKey.
+        Unlocking a key that does not exist succeeds (etcd behaviour). Raises EmptyKey.
         """
         deleted = await client.delete_range(rpc.DeleteRangeRequest(key=request.key))
         return lock_pb2.UnlockResponse(header=deleted.header)

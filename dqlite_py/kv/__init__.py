@@ -1,1 +1,1 @@
-"""etcd's multi-version key-value model on SQLite tables."""
+"""etcd's multi-version key-value store (MVCC), implemented on SQLite tables."""

@@ -1,7 +1,10 @@
-"""Commands that travel to the leader, their answers, and the notes that tell members of batches.
+"""Write commands of the key-value store, and the wire formats of commands and entry metadata.
 
-A note includes what was done to the store. etcd's members execute every request and so can count
-them. Here only the leader does, so the numbers travel with each batch and every member adds them.
+A member forwards a command to the leader and gets the response back. The leader attaches metadata
+to each log entry, from which every member learns the new revision and other effects of the batch.
+
+The metadata includes operation counts for metrics. In etcd every member executes every request and
+can count them itself. Here only the leader executes, so the counts are replicated with each batch.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from dqlite_py.records import dataclass
 
 
 class Kind(IntEnum):
-    """What a command does; the number is its first byte on the wire between members."""
+    """The type of a write command. The value is the first byte of a forwarded command."""
 
     PUT = 1
     DELETE_RANGE = 2
@@ -32,15 +35,15 @@ class Kind(IntEnum):
     LEASE_GRANT = 6
     LEASE_REVOKE = 7
     ALARM = 8
-    LEASE_EXPIRE = 9  # a revoke by the leader's own clock; never travels
+    LEASE_EXPIRE = 9  # revokes a lease that expired by the leader's clock; never forwarded
     DEFRAGMENT_STEP = 10
     DOWNGRADE = 11
     CREATE_INDEX = 12
     DROP_INDEX = 13
-    LEASE_EXPIRE_PART = 14  # deletes some keys of a lease that has too many; never travels
-    COMPACT_HASH = 15  # stores what HashKV says of a compact revision; never travels
-    COMPACT_ROWS = 16  # deletes rows that a compaction has looked for; never travels
-    # Users and roles: from here on. What the caller may do is judged in ``permissions``.
+    LEASE_EXPIRE_PART = 14  # deletes some keys of a very large expired lease; never forwarded
+    COMPACT_HASH = 15  # stores the HashKV result for a compact revision; never forwarded
+    COMPACT_ROWS = 16  # deletes rows that the compactor found in advance; never forwarded
+    # All kinds from here on concern authentication. ``permissions`` authorizes the caller.
     AUTH_ENABLE = 32
     AUTH_DISABLE = 33
     USER_ADD = 34
@@ -52,8 +55,8 @@ class Kind(IntEnum):
     ROLE_DELETE = 40
     ROLE_GRANT_PERMISSION = 41
     ROLE_REVOKE_PERMISSION = 42
-    AUTHENTICATE = 43  # stores a token that a member has made
-    TOKEN_EXPIRE = 44  # by the leader's own clock; never travels
+    AUTHENTICATE = 43  # stores a token that a member has issued
+    TOKEN_EXPIRE = 44  # deletes tokens that expired by the leader's clock; never forwarded
 
 
 _LEADER_BOUND = frozenset(
@@ -67,46 +70,48 @@ _LEADER_BOUND = frozenset(
 )
 _STEPS = frozenset((Kind.COMPACT_STEP, Kind.COMPACT_ROWS, Kind.DEFRAGMENT_STEP))
 _QUICK_STEPS_MAX = 16
-_HAS_CALLER = 0x80  # in the first byte of a command on the wire
-_CALLER = struct.Struct(">qI")  # revision of users and roles, bytes of the name that follows
+_HAS_CALLER = 0x80  # set in the first byte of a forwarded command
+_CALLER = struct.Struct(">qI")  # auth revision, then the length of the user name that follows
 
 
 class ExpiredTokens(NamedTuple):
-    """The request of TOKEN_EXPIRE: hashes of tokens that nobody used for their time."""
+    """The request of a TOKEN_EXPIRE command: the hashes of tokens that have expired."""
 
     hashes: tuple[bytes, ...]
 
-    def ByteSize(self) -> int:  # noqa: N802 (as of the protobuf messages that it stands among)
-        """Return how much there is of it."""
+    def ByteSize(self) -> int:  # noqa: N802 (mimics a protobuf message)
+        """Return the request's size in bytes, like the protobuf method of the same name."""
         return sum(map(len, self.hashes))
 
 
 class CompactRows(NamedTuple):
-    """The request of COMPACT_ROWS: rows that nobody needs who reads at ``revision`` or later."""
+    """The request of a COMPACT_ROWS command: rows that no read at ``revision`` or later needs."""
 
     revision: int
     ids: Sequence[int]
-    are_last: bool  # whether there are no others, and all before them are gone
+    are_last: bool  # all earlier batches are deleted and none follows
 
-    def ByteSize(self) -> int:  # noqa: N802 (as of the protobuf messages that it stands among)
-        """Return how much there is of it."""
+    def ByteSize(self) -> int:  # noqa: N802 (mimics a protobuf message)
+        """Return the request's size in bytes, like the protobuf method of the same name."""
         return 8 * len(self.ids)
 
 
-# A transaction that puts one key if one is as told. Kubernetes writes nothing else but deletions,
-# so such a request is looked at once, where it arrives, and neither checked nor walked as others.
+# A transaction with one compare and one put. Apart from deletes, Kubernetes writes only these, so
+# they have a fast path: the request is recognized once, on arrival, and skips the general
+# validation and execution of transactions.
 Update = tuple[rpc.Compare, rpc.PutRequest]
 
 
 def as_update(request: rpc.TxnRequest) -> Update | None:
-    """Return the parts of a valid compare and put, with at most a range of one key for else.
+    """Return the compare and the put of a simple, valid transaction, or None for any other.
 
-    None for all other requests.
+    Simple means one compare of a single key, one plain put on success, and at most one read of a
+    single key on failure.
     """
     compares, success, failure = request.compare, request.success, request.failure
     if len(compares) != 1 or len(success) != 1 or len(failure) > 1:
         return None
-    compare, put = compares[0], success[0].request_put  # empty if it is none
+    compare, put = compares[0], success[0].request_put  # the put is empty for other operations
     if not (compare.key and put.key) or compare.range_end:
         return None
     if put.prev_kv or put.ignore_value or put.ignore_lease:
@@ -120,17 +125,18 @@ def as_update(request: rpc.TxnRequest) -> Update | None:
 
 @dataclass(slots=True, init=False)
 class Command:
-    """A request to execute on the leader."""
+    """A write request to the key-value store, to be executed on the leader."""
 
     kind: Kind
-    request: Any  # the protobuf message that belongs to the kind
-    # For an expiry: asked on the writer thread just before execution whether it is still wanted.
+    request: Any  # the protobuf message type that ``kind`` requires
+    # Only for a lease expiry. The writer thread calls it just before execution, and skips the
+    # command if it returns False.
     guard: Callable[[], bool] | None
-    caller: Caller | None  # whose request it is; None: nobody said, or it is our own
-    size_bytes: int  # when serialised, for the bounds of queues and batches
-    leader_bound: bool  # whether it rests on this member's own clock and leadership
-    is_step: bool  # whether it is one of many long ones that others should not wait for
-    update: Update | None  # what the request is, if it is one
+    caller: Caller | None  # the authenticated user; None if anonymous or internal
+    size_bytes: int  # serialized size, counted against queue and batch limits
+    leader_bound: bool  # depends on this member's clock and leadership, so it is never forwarded
+    is_step: bool  # a step of long background work, which should not delay client writes
+    update: Update | None  # set if the transaction qualifies for the fast path
 
     def __init__(
         self,
@@ -141,7 +147,7 @@ class Command:
         size_bytes: int = 0,
         update: Update | None = None,
     ) -> None:
-        """``size_bytes`` is the request's if it has been measured already."""
+        """Pass ``size_bytes`` if the request's serialized size is already known."""
         self.kind = kind
         self.request = request
         self.guard = guard
@@ -153,11 +159,12 @@ class Command:
 
 
 def is_quick(command: Command) -> bool:
-    """Tell whether executing it takes a handful of lookups and rows at most.
+    """Return whether executing the command touches only a few rows.
 
-    That is a put, a grant, and a transaction of a few operations on single keys, as Kubernetes
-    makes them; a range or a deletion of an interval may take any time. So may attaching a key to a
-    lease, where users are asked for: the caller is judged by all keys that hang on it.
+    This is true for a put, a lease grant, and a transaction with a few operations on single keys,
+    such as Kubernetes sends. Reading or deleting a range can take arbitrarily long. So can
+    attaching a key to a lease when authentication is on, because the caller is then authorized
+    against every key of that lease.
     """
     kind, request = command.kind, command.request
     judged = command.caller is not None
@@ -188,7 +195,7 @@ def is_quick(command: Command) -> bool:
     return True
 
 
-# The request and the response of each kind that travels.
+# The request and response types of each kind that can be forwarded.
 _MESSAGES: dict[int, tuple[type[Message], type[Message]]] = {
     Kind.PUT: (rpc.PutRequest, rpc.PutResponse),
     Kind.DELETE_RANGE: (rpc.DeleteRangeRequest, rpc.DeleteRangeResponse),
@@ -229,15 +236,15 @@ _ANSWERED = {response: kind for kind, (_, response) in reversed(_MESSAGES.items(
 
 
 def empty_response(kind: Kind) -> Any:
-    """Return a new response of the type that belongs to a kind that travels."""
+    """Return an empty response message for a command kind that can be forwarded."""
     return _MESSAGES[kind][1]()
 
 
 def encode_command(command: Command) -> bytes:
-    """Serialise a command: one byte of kind, the caller if there is one, then the message.
+    """Serialize a command for forwarding: the kind in one byte, the caller if any, the request.
 
-    Raises LeaderChanged for an expiry: it rests on this member's clock and leadership, and another
-    leader may have renewed the lease.
+    Raises LeaderChanged for a leader-bound command such as an expiry. That command depends on this
+    member's clock and leadership, and another leader may have renewed the lease.
     """
     if command.leader_bound:
         raise errors.LeaderChanged
@@ -250,9 +257,10 @@ def encode_command(command: Command) -> bytes:
 
 
 def decode_command(data: bytes) -> Command:
-    """Inverse of ``encode_command``.
+    """Parse a forwarded command that ``encode_command`` serialized.
 
-    Raises NotCapable for what this version does not know: a newer member must not stop this one.
+    Raises NotCapable for a command that this version does not know, so that a newer member cannot
+    crash an older one.
     """
     try:
         if not data[0] & _HAS_CALLER:
@@ -277,43 +285,47 @@ def _arrived(kind: Kind, message: bytes, caller: Caller | None) -> Command:
 
 
 def encode_response(response: Any) -> bytes:
-    """Serialise a response: one byte of a kind that has such responses, then the message."""
+    """Serialize a response: one byte that identifies its type, then the message."""
     message: bytes = response.SerializeToString()
     return bytes((_ANSWERED[type(response)],)) + message
 
 
 def decode_response(data: bytes) -> Any:
-    """Inverse of ``encode_response``."""
+    """Parse a response that ``encode_response`` serialized."""
     return _MESSAGES[data[0]][1].FromString(data[1:])
 
 
-# --- notes of batches -----------------------------------------------------------------------------
+# --- entry metadata -------------------------------------------------------------------------------
 NOTE_VERSION = 3
-MOST_LEASES = 40  # above this members read the lease table instead
-REVOKED = -1  # in place of a TTL
+MOST_LEASES = 40  # if a batch changes more leases, members reload the lease table instead
+REVOKED = -1  # takes the place of the TTL in a list of lease changes
 
-# Version, revisions, downgrade target, lease count, all leases?, alarm count; then the activity.
+# Format version, revision, compact revision, finished compact revision, downgrade target, lease
+# count, "reload all leases" flag, alarm count. The operation counts follow.
 _HEAD = struct.Struct(">BqqqIBBB")
 _ACTIVITY = struct.Struct(">IIIQII")
 _FIXED_BYTES = _HEAD.size + _ACTIVITY.size
 _LEASE = struct.Struct(">qq")
 _ALARM = struct.Struct(">QB")
-_NO_ALARMS = 0xFF  # alarms did not change
+_NO_ALARMS = 0xFF  # takes the place of the alarm count
 
 Alarms = frozenset[tuple[int, int]]  # (member id, alarm type)
 
-# Besides sizes of puts in a list of operations.
+# A batch lists its operations as integers: the size in bytes for a put, or one of these markers.
 DELETE = -1
 TXN = -2
 
 
 class Activity(NamedTuple):
-    """How much was done; etcd counts a transaction only if it has two operations or more."""
+    """Counts of executed operations, for metrics.
+
+    As in etcd, a transaction is counted only if it runs two or more operations.
+    """
 
     puts: int = 0
-    deletes: int = 0  # requests and keys of ended leases, whether or not they found anything
+    deletes: int = 0  # delete requests, even if they matched no key, and keys deleted with a lease
     txns: int = 0
-    put_bytes: int = 0  # keys and values
+    put_bytes: int = 0  # size of keys and values
     leases_granted: int = 0
     leases_revoked: int = 0
 
@@ -322,11 +334,11 @@ NOTHING = Activity()
 
 
 def summed(operations: Sequence[int], leases: Sequence[tuple[int, int]]) -> Activity:
-    """Return the activity of one batch.
+    """Return the operation counts of one batch.
 
     Args:
-        operations: the bytes of each put, DELETE and TXN.
-        leases: (id, TTL in seconds) of each lease granted; a revoked one's TTL is negative.
+        operations: the size in bytes of each put, or a marker for a delete or a transaction.
+        leases: (id, TTL in seconds) of each lease change; the TTL of a revoked lease is negative.
     """
     granted = len([ttl_s for _, ttl_s in leases if ttl_s >= 0]) if leases else 0
     deletes, txns = operations.count(DELETE), operations.count(TXN)
@@ -341,7 +353,7 @@ def summed(operations: Sequence[int], leases: Sequence[tuple[int, int]]) -> Acti
 
 
 def is_counted(response: rpc.TxnResponse) -> bool:
-    """Tell whether a transaction did two things or more, nested ones included."""
+    """Return whether a transaction ran two or more operations, including nested ones."""
     responses = response.responses
     if len(responses) == 1 and responses[0].WhichOneof("response") == "response_txn":
         return is_counted(responses[0].response_txn)
@@ -349,11 +361,11 @@ def is_counted(response: rpc.TxnResponse) -> bool:
 
 
 class Note(NamedTuple):
-    """Counters after a batch, and what else it changed.
+    """The metadata of a log entry of the key-value store: the state after the batch.
 
-    ``leases`` lists (id, ttl_s or REVOKED) in order, and is None when too many changed to list;
-    ``alarms`` is the full set if it changed, else None; ``downgrade`` is the
-    target of the one under way or 0.
+    ``leases`` lists the lease changes in order, as (id, ttl_s or REVOKED_TTL). It is None if there
+    were too many to list. ``alarms`` is the complete set of alarms if that set changed, otherwise
+    None. ``downgrade_target`` is 0 unless a downgrade is in progress.
     """
 
     revision: int
@@ -362,12 +374,12 @@ class Note(NamedTuple):
     leases: tuple[tuple[int, int], ...] | None = ()
     alarms: Alarms | None = None
     downgrade: int = 0
-    auth: bytes | None = None  # version of users and roles if they changed: eight bytes
+    auth: bytes | None = None  # eight bytes; set only if users or roles changed
     activity: Activity = NOTHING
 
 
 def encode_note(note: Note) -> bytes:
-    """Pack a note into at most 1 KiB."""
+    """Serialize entry metadata into at most 1 KiB."""
     listed = note.leases or ()
     alarms = sorted(note.alarms) if note.alarms else ()
     parts = [
@@ -391,9 +403,9 @@ def encode_note(note: Note) -> bytes:
     return b"".join(parts)
 
 
-@lru_cache(maxsize=4)  # each is looked at before and after its frames are injected
+@lru_cache(maxsize=4)  # the same metadata is decoded before and after its entry is applied
 def decode_note(data: bytes) -> Note:
-    """Inverse of ``encode_note``; raises ValueError for another version."""
+    """Parse serialized entry metadata. Raises ValueError for an unknown format version."""
     head = _HEAD.unpack_from(data)
     version, revision, compact, finished, downgrade, leases, every_lease, alarms = head
     if version != NOTE_VERSION:

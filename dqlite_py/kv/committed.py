@@ -1,4 +1,8 @@
-"""Reading the store at the committed revision, whatever the leader speculates meanwhile."""
+"""Reads of the key-value store at the committed revision, which ignore uncommitted writes.
+
+On the leader the database also contains speculation, that is, batches that are executed but not yet
+committed. The readers here exclude those rows by their ids.
+"""
 
 from __future__ import annotations
 
@@ -23,43 +27,45 @@ U = TypeVar("U")
 _ATTEMPTS = 100
 _PAUSE_S = 0.01
 
-MOST_TOGETHER = 128  # about two milliseconds of the event loop, then others have their turn
-TURN_S = 0.002  # after which no other is begun: values may be large
-FEW = 4  # reads that fill a turn are long ones
+MOST_TOGETHER = 128  # about 2 ms on the event loop
+TURN_S = 0.002  # a batch starts no further read after this time; values may be large
+FEW = 4  # if so few reads use up the time slice, the rest go to reader threads
 
 
 class Overtaken(Exception):
-    """Compaction took rows of the revision chosen before the snapshot was fixed."""
+    """Compaction deleted rows of the chosen revision before the read transaction began."""
 
 
 class CommittedReader:
-    """Runs queries on views of the committed revision."""
+    """Runs queries against the key-value store as of the committed revision."""
 
     def __init__(self, replica: ReplicaPort, machine: EtcdMachine) -> None:
         self._replica = replica
         self._machine = machine
 
     async def read(self, query: Callable[[View], T], *, inline: bool, gated: bool = False) -> T:
-        """Run ``query`` on the committed state; what it raises is passed on.
+        """Run ``query`` on the committed state and return its result; its exceptions propagate.
 
-        ``inline`` runs it on the event loop, for queries of a few rows. ``gated`` is for queries
-        that look at more than keys, of which there are no old versions. A query may run more than
-        once. Raises RequestTimeout if the member cannot offer a consistent state.
+        With ``inline`` the query runs on the event loop, which suits queries of a few rows. Use
+        ``gated`` for a query that reads tables other than ``revisions``: they keep no old versions,
+        so the read must wait until the database contains no speculation. The query may run more
+        than once. Raises RequestTimeout if the member cannot provide a consistent state.
         """
         for _ in range(_ATTEMPTS):
             if not self._machine.has_schema:
-                # The cluster's first leader has been elected and is about to make the tables.
+                # The cluster's first leader has been elected and is about to create the tables.
                 await asyncio.sleep(_PAUSE_S)
                 continue
             try:
-                # Sampled before any snapshot is fixed, so that it is surely within it.
+                # Sample the revision before the read transaction begins, so that it has all its
+                # rows.
                 run = partial(self._run, query, self._machine.revision)
                 if inline:
                     return self._replica.read_now(run)
                 read = self._replica.read_gated if gated else self._replica.read
                 return await read(run)
             except errors.ReadInterrupted:
-                inline = False  # a rollback has the connections; a reader thread waits for it
+                inline = False  # a rollback holds the connections; wait for it on a reader thread
             except Overtaken:
                 await asyncio.sleep(_PAUSE_S)
         raise errors.RequestTimeout
@@ -68,13 +74,14 @@ class CommittedReader:
         return query(self.view(revision, session))
 
     def view(self, revision: int, session: Session) -> View:
-        """Return ``revision``, sampled before ``session`` began, as that session sees it.
+        """Return a view of ``revision``, which must have been sampled before ``session`` began.
 
-        Raises Overtaken if compaction has taken some of its rows.
+        Raises CompactedDuringRead if compaction has deleted rows of that revision.
         """
-        # A compact revision sampled after the snapshot was fixed covers every row it may lack. The
-        # table tells what this very snapshot may lack, which also covers the moment between
-        # installing another member's snapshot and hearing of it.
+        # The compact revision is sampled after this first query has fixed the snapshot, so it
+        # covers every row that the snapshot may lack. The value in the table describes this very
+        # snapshot. It also covers the short time between installing a Raft snapshot and updating
+        # the state machine.
         started = store.get_meta(session, COMPACT_STARTED, NEVER_COMPACTED)
         if started > revision:
             raise Overtaken
@@ -83,7 +90,10 @@ class CommittedReader:
 
 
 async def both(one: Coroutine[Any, Any, T], other: Coroutine[Any, Any, U]) -> tuple[T, U]:
-    """Return what both come to; if one fails the other is given up, and its error is passed on."""
+    """Run two coroutines concurrently and return both results.
+
+    If either one fails, the other is cancelled and the error is raised as it is, not in a group.
+    """
     try:
         async with asyncio.TaskGroup() as group:
             beside = group.create_task(other)
@@ -93,20 +103,21 @@ async def both(one: Coroutine[Any, Any, T], other: Coroutine[Any, Any, U]) -> tu
     return found, beside.result()
 
 
-# --- single keys ----------------------------------------------------------------------------------
+# --- point reads ----------------------------------------------------------------------------------
 Query = Callable[[View], Any]
 _Asked = tuple[Query, Answer[Any], object | None]
 
 
 class NotNow(Exception):
-    """The state is not at hand in this moment: read in the way that can wait."""
+    """A read cannot run on the event loop right now; the caller must use the general read path."""
 
 
 class PointReads:
-    """Answers queries that came in one turn of the event loop in one read transaction.
+    """Runs the single-key reads of one event loop iteration in one shared read transaction.
 
-    To begin a transaction, to look at what compaction has taken and to end it costs several times
-    what one key does. All who wait are read for together, at the revision that is committed then.
+    Beginning a transaction, checking the compaction state and ending the transaction cost several
+    times as much as reading one key. All reads of a batch see the revision that is committed when
+    it runs.
     """
 
     def __init__(self, replica: ReplicaPort, machine: EtcdMachine, reader: CommittedReader) -> None:
@@ -115,7 +126,8 @@ class PointReads:
         self._reader = reader
         self._waiting: deque[_Asked] = deque()
         self._scheduled = False
-        self._crowd = True  # whether others came with the last: a lone one is answered at once
+        # Whether the last batch had several reads; if not, a read may run without waiting.
+        self._crowd = True
 
     def read(
         self,
@@ -125,14 +137,15 @@ class PointReads:
         *,
         at_once: bool = False,
     ) -> None:
-        """Give what ``query`` returns of the committed state, or the RequestRefused it raises.
+        """Queue ``query``, and resolve ``promise`` with its result or the RequestRefused it raises.
 
-        It touches a few rows at most, and nobody may be asked for his permission: the answer is
-        NotNow if users have been turned on, the database can not be read for the moment, the
-        values are large, or ``asker`` leaves too many answers untaken.
+        The query must touch only a few rows, and is not authorized. The promise therefore fails
+        with InlineReadUnavailable if authentication is on. It also does so if the database is
+        briefly unreadable, if the values are large, or if ``client`` has too many unread responses.
 
-        ``at_once`` is for callers that are not called back while an entry is applied: then the
-        committed revision may still be the one before.
+        With ``allow_inline`` the query may run before this method returns. Do not set it in a
+        callback that runs while an entry is being applied, because the committed revision may not
+        have advanced yet.
         """
         self._waiting.append((query, answer, asker))
         if not self._scheduled:
@@ -143,7 +156,8 @@ class PointReads:
 
     def _run(self) -> None:
         self._scheduled = False
-        self._crowd = len(self._waiting) > int(self._crowd)  # a lone one is not here any more
+        # A read that ran inline has left the queue.
+        self._crowd = len(self._waiting) > int(self._crowd)
         self._work_off()
 
     def _work_off(self) -> None:
@@ -153,7 +167,7 @@ class PointReads:
             _, answer, asker = asked
             if answer.done():
                 continue
-            if is_behind(asker):  # its client must take other answers first
+            if is_behind(asker):  # backpressure: the client must read earlier responses first
                 answer.set_exception(NotNow())
             else:
                 taken.append(asked)
@@ -171,9 +185,9 @@ class PointReads:
         try:
             if not (machine.has_schema and machine.auth.is_off):
                 raise NotNow
-            # Sampled before the snapshot is fixed, so that it is surely within it.
+            # Sample the revision before the read transaction begins, so that it has all its rows.
             found = self._replica.read_now(partial(self._execute, taken, machine.revision))
-        except Exception as error:  # it is the answer of all
+        except Exception as error:  # every read of the batch gets this error
             fleeting = isinstance(error, errors.ReadInterrupted | Overtaken)
             for _, answer, _ in taken:
                 answer.set_exception(NotNow() if fleeting else error)
@@ -181,7 +195,7 @@ class PointReads:
         left = taken[len(found) :]
         if len(found) > FEW:
             self._waiting.extendleft(reversed(left))
-        else:  # for large values: to where connections take turns, on threads
+        else:  # the values are large: let the read scheduler run the rest on reader threads
             for _, answer, _ in left:
                 answer.set_exception(NotNow())
         for answer, value, refusal in found:
@@ -193,7 +207,7 @@ class PointReads:
     def _execute(
         self, taken: Sequence[_Asked], revision: int, session: Session
     ) -> list[tuple[Answer[Any], Any, Any]]:
-        """Read for one at least, and for all if that takes no longer than a turn."""
+        """Run at least one read of the batch, and as many more as fit in the time slice."""
         now_s = asyncio.get_running_loop().time
         end_s, busy_until_s = now_s() + TURN_S, time.thread_time() + TURN_S
         view = self._reader.view(revision, session)
@@ -203,7 +217,8 @@ class PointReads:
                 found.append((answer, query(view), None))
             except errors.RequestRefused as refusal:
                 found.append((answer, None, refusal))
-            # The clock is quicker to read, but goes on while other processes have the processor.
+            # Wall time is cheaper to read than CPU time, but it also advances while other processes
+            # run.
             if now_s() > end_s and time.thread_time() > busy_until_s:
                 break
         return found

@@ -1,8 +1,8 @@
-"""Compaction: forgetting history in two phases, and doing so without being asked.
+"""The table operations of compaction, which removes old history in two phases.
 
-First a compact revision is committed: from then on nothing below it can be asked for. Only later,
-in small steps, does the leader delete the rows below it, so that no reader that was allowed to
-read them sees them vanish.
+First a compact revision is committed, after which reads below it are refused. Only later does the
+leader delete the rows below it, in small steps, so that rows never vanish under a read that was
+allowed to see them. ``compactor`` has the tasks that drive both phases.
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ from dqlite_py.kv.commands import CompactRows
 from dqlite_py.kv.store import MAIN_SHIFT, TOMBSTONE, get_meta, set_meta
 from dqlite_py.replica.contract import Session
 
-# A step looks at so many at least. Each row that goes changes a page of the index, unless others of
-# the step lie there too, which makes large steps cheap; the writer is busy for 10 to 30 ms.
+# A step examines at least this many rows. Each deleted row dirties an index page, which it may
+# share with other rows of the step, so large steps are cheaper per row. A step occupies the writer
+# for 10 to 30 ms.
 STEP_ROWS = 500
-STEP_GROWTH_MAX = 8  # so many times more are looked at where few go
-STEP_BYTES = 8 << 20  # of values looked at: SQLite reads all pages of a long one to free them
+STEP_GROWTH_MAX = 8  # a step examines up to this many times more rows if few are deleted
+# Limit on the values examined: SQLite reads every page of a large value to free it.
+STEP_BYTES = 8 << 20
 _NEXT = """SELECT id, ifnull(length(value), 0) FROM revisions WHERE id>=? AND id<?
     ORDER BY id LIMIT ?"""
 _OLDER = """SELECT older.id FROM revisions AS met CROSS JOIN revisions AS older
@@ -27,24 +29,24 @@ _OLDER = """SELECT older.id FROM revisions AS met CROSS JOIN revisions AS older
 _SUPERSEDED = """SELECT id FROM revisions AS row WHERE id>=? AND id<? AND (id&1 OR EXISTS(
     SELECT 1 FROM revisions AS newer
     WHERE newer.key=row.key AND newer.id>row.id AND newer.id<?))"""
-# Row by row: of a statement that deletes several SQLite could undo a part, and keeps a copy of each
-# page for that, which takes as long as all the rest.
+# Delete one row per statement. For a statement that deletes several rows, SQLite copies each page
+# to a statement journal so that it can undo a part, which doubles the time.
 _DELETE = "DELETE FROM revisions WHERE id=?"
 _BEFORE = """SELECT id FROM revisions
     WHERE key=(SELECT key FROM revisions WHERE id=?1) AND id<?1 ORDER BY id"""
 _AS_MANY_ROWS = "SELECT COUNT(*)=?1 FROM (SELECT key FROM revisions ORDER BY key LIMIT ?1)"
 _SOME = """SELECT COUNT(*), MAX(id)
     FROM (SELECT id FROM revisions WHERE id>=? ORDER BY id LIMIT 256)"""
-_PLACES = 16  # in which some are looked at
-_DEARER = 10  # times as much it costs to look for other rows of a key as to pass one in the index
+_PLACES = 16  # number of positions in the history that are sampled
+_DEARER = 10  # cost of looking up a key's other rows, relative to scanning one index entry
 
 
 def schedule(session: Session, wanted: int, compact_revision: int, revision: int) -> None:
-    """Record ``wanted`` as the compact revision.
+    """Record ``wanted`` as the compact revision; no rows are deleted yet.
 
-    Raises Compacted if that is not above the last one, FutureRevision if above ``revision``, the
-    current one. The current revision is recorded too, because deleting tombstones may take the
-    newest row away and the revision must not go back.
+    Raises Compacted if ``wanted`` is not above the last compact revision, and FutureRevision if it
+    is above ``revision``, the current one. The current revision is recorded too: deleting
+    tombstones may remove the newest row, and the revision must never decrease.
     """
     if wanted <= compact_revision:
         raise errors.Compacted
@@ -56,20 +58,24 @@ def schedule(session: Session, wanted: int, compact_revision: int, revision: int
 
 
 class Pace:
-    """How many rows a step looks at, by how many pages the last one changed. Writer thread only."""
+    """Adapts the number of rows per compaction step to the pages that the last step dirtied.
+
+    Only the writer thread may use it.
+    """
 
     def __init__(self) -> None:
         self._growth = 1
 
     @property
     def rows(self) -> int:
-        """For the next step."""
+        """The number of rows that the next step examines."""
         return STEP_ROWS * self._growth
 
     def took(self, scattered: int, together: int) -> None:
-        """Learn how many rows the last step deleted, those that lay together apart.
+        """Adjust the step size to the numbers of rows that the last step deleted.
 
-        The others each had a page of the table for themselves, and one of the index.
+        A ``scattered`` row dirties a table page and an index page of its own. ``adjacent`` rows
+        share their table pages.
         """
         pages = 2 * scattered + together
         if pages > 2 * STEP_ROWS:
@@ -79,10 +85,10 @@ class Pace:
 
 
 def has_scattered(session: Session) -> bool:
-    """Whether to look for what is to go among all rows, and not only those changed since.
+    """Return whether one scan of the whole key index is the cheaper way to find obsolete rows.
 
-    So it is where there are few rows for each change. How many a revision has made is reckoned from
-    some of them.
+    The alternative is an index lookup for each change since the last compaction. The scan wins if
+    the table has few rows per change. The number of changes is estimated from samples.
     """
     first = get_meta(session, store.COMPACT_CURSOR, 0) >> MAIN_SHIFT
     part = (store.current_revision(session) - first) / _PLACES
@@ -99,32 +105,35 @@ def has_scattered(session: Session) -> bool:
 
 
 def _begin(session: Session, target: int) -> int:
-    """Note that rows below ``target`` may be missing; return from where on they are looked at."""
+    """Record that rows below ``target`` may be missing, and return the row id to resume from."""
     started = get_meta(session, store.COMPACT_STARTED, store.NEVER_COMPACTED)
     cursor = get_meta(session, store.COMPACT_CURSOR, 0)
     if started < target:
         set_meta(session, store.COMPACT_STARTED, target)
-        # The target before this one once more, finished or not, for the tombstones kept there.
+        # Go back to the previous target, finished or not, to delete the tombstones kept there.
         cursor = min(cursor, max(0, started) << MAIN_SHIFT)
         set_meta(session, store.COMPACT_CURSOR, cursor)
     return cursor
 
 
 def _end(session: Session, target: int) -> None:
-    """Note that nothing is left to be deleted below ``target``."""
+    """Record that compaction up to ``target`` has deleted all its rows."""
     set_meta(session, store.COMPACT_CURSOR, target << MAIN_SHIFT)
     set_meta(session, store.COMPACT_FINISHED, target)
 
 
 def delete(session: Session, request: CompactRows) -> None:
-    """Delete rows that were looked for, of which some may be gone.
+    """Delete the rows that an index scan found to be obsolete; some may already be gone.
 
-    The cursor stays where it is until all are: whoever does not know them looks at all from there.
+    The cursor advances only with the final batch. A new leader does not know the scan's result, so
+    it must examine all rows from the cursor again.
     """
     if get_meta(session, store.COMPACT_FINISHED, store.NEVER_COMPACTED) < request.revision:
         _begin(session, request.revision)
         for row_id in request.ids:
-            if row_id & TOMBSTONE:  # others may have failed: without it the key would live again
+            # Earlier batches may have failed. Without its tombstone, the key's older rows would
+            # revive it.
+            if row_id & TOMBSTONE:
                 _delete(session, [one for (one,) in session.execute(_BEFORE, (row_id,))])
         _delete(session, request.ids)
         if request.are_last:
@@ -132,16 +141,17 @@ def delete(session: Session, request: CompactRows) -> None:
 
 
 def step(session: Session, target: int, pace: Pace) -> bool:
-    """Delete some rows that are not needed to read at ``target`` or later; return True when done.
+    """Delete some rows that no read at ``target`` or later needs. Return True when none are left.
 
-    Keeps of each key the newest change at or below ``target``, unless that is a tombstone; a
-    tombstone exactly at ``target`` stays for watchers that start there (etcd behaviour). The caller
-    guarantees that a compact revision >= ``target`` is committed.
+    For each key, the newest row at or below ``target`` is kept unless it is a tombstone. A
+    tombstone exactly at ``target`` is kept for watchers that start there (etcd behaviour). The
+    caller guarantees that a compact revision >= ``target`` is committed.
 
-    Works through the rows in the order of their ids, in which SQLite keeps them: what goes lies
-    side by side, and its pages change once. Below the cursor each key has one row left, which goes
-    when a later one is met; so a step costs the same however long the history is. Where many go
-    so, each from a page of its own, it is cheaper to look for them all: see ``superseded``.
+    Rows are examined in id order, which is SQLite's storage order, so deleted rows are adjacent and
+    each page is dirtied once. Below the cursor each key has one row left, which is deleted when a
+    later row of that key is reached. The cost of a step therefore does not depend on the length of
+    the history. If many rows are deleted in that way, each from a different page, the index scan in
+    ``superseded`` is cheaper.
     """
     if get_meta(session, store.COMPACT_FINISHED, store.NEVER_COMPACTED) >= target:
         return True
@@ -149,7 +159,7 @@ def step(session: Session, target: int, pace: Pace) -> bool:
     end, last = store.bound(target), target << MAIN_SHIFT
     behind = _behind(session, cursor, end, pace.rows)
     stop = end if behind is None else behind
-    # What one revision deleted and put again stays for watchers too: both are of the last one.
+    # If revision ``target`` deleted a key and put it again, both rows are kept for watchers.
     scattered = _delete_found(session, _OLDER, (cursor, stop, min(cursor, last)))
     together = _delete_found(session, _SUPERSEDED, (cursor, min(stop, last), end))
     pace.took(scattered, together)
@@ -161,7 +171,7 @@ def step(session: Session, target: int, pace: Pace) -> bool:
 
 
 def _delete_found(session: Session, query: str, bindings: tuple[int, ...]) -> int:
-    """Delete what a query finds; return how many rows that are."""
+    """Delete the rows whose ids ``query`` returns, and return their number."""
     ids = sorted({row_id for (row_id,) in session.execute(query, bindings)})
     _delete(session, ids)
     return len(ids)
@@ -172,7 +182,7 @@ def _delete(session: Session, ids: Sequence[int]) -> None:
 
 
 def _behind(session: Session, cursor: int, end: int, most: int) -> int | None:
-    """Return the id of the first row that a step leaves to the next one, None if there is none."""
+    """Return the id of the row at which the next step starts, or None if there is no next."""
     size_bytes = 0
     for count, (row_id, value_bytes) in enumerate(
         list(session.execute(_NEXT, (cursor, end, most + 1)))

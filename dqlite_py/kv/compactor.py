@@ -1,4 +1,4 @@
-"""Background tasks of compaction."""
+"""Background tasks of compaction: deleting compacted rows, auto-compaction, and metrics."""
 
 from __future__ import annotations
 
@@ -22,52 +22,54 @@ from dqlite_py.metrics.durations import Histogram
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort
 
-FOUND_PAGES = 900  # that a step changes which need not look for its rows: no large commit
-STEPS_AT_ONCE = 2  # one is executed while the last one is on its way to the other members
+FOUND_PAGES = 900  # pages that one step may dirty if its rows were found by an index scan
+STEPS_AT_ONCE = 2  # one step executes while the previous one is being replicated
 _RETRY_S = 1.0
-LISTS_S = 60.0  # at most, for those that were being sent when a revision was compacted
+LISTS_S = 60.0  # longest wait for range responses that were in progress at the compaction
 
 LONGEST_INTERVAL_S = 3600.0
 SAMPLES_AN_INTERVAL = 10
-SHORTEST_LOOK_S = 0.01  # however short the period: nobody is served by a loop that never rests
+SHORTEST_LOOK_S = 0.01  # lower bound, so that a tiny period cannot cause a busy loop
 REVISION_INTERVAL_S = 300.0
 
-_DURATIONS_MS = tuple(100.0 * 2**power for power in range(14))  # etcd's bounds
+_DURATIONS_MS = tuple(100.0 * 2**power for power in range(14))  # etcd's histogram buckets
 
 logger = logging.getLogger(__name__)
 
 
 class Compactor:
-    """A leadership listener that deletes what a committed compact revision has made unreadable.
+    """The leader's task that deletes the rows below the committed compact revision.
 
-    It starts when a compact revision is applied or this member begins to lead, so a compaction
-    that a former leader left unfinished goes on from its cursor.
+    It wakes when a compact revision is applied or this member becomes leader. A compaction that an
+    earlier leader left unfinished resumes from the cursor stored in the database.
     """
 
     def __init__(self, replica: ReplicaPort, machine: EtcdMachine) -> None:
         self._replica = replica
         self._machine = machine
         self._reader = CommittedReader(replica, machine)
-        self._hashed = store.NEVER_COMPACTED  # up to here nothing is left to be done about hashes
-        self._left_to_lists = store.NEVER_COMPACTED  # up to here they have had their time
+        # The hash has been dealt with up to this compact revision.
+        self._hashed = store.NEVER_COMPACTED
+        # The wait for pinned range reads is over up to this compact revision.
+        self._left_to_lists = store.NEVER_COMPACTED
         self._leading = False
         self._wake = asyncio.Event()
         machine.subscribe_compaction(self._wake.set)
         replica.add_leadership_listener(self)
 
-    def leadership_started(self, term: int) -> None:  # noqa: ARG002 (the contract's shape)
-        """Take over unfinished compactions."""
+    def leadership_started(self, term: int) -> None:  # noqa: ARG002 (required by the interface)
+        """Resume any compaction that an earlier leader left unfinished."""
         self._leading = True
         self._hashed = store.NEVER_COMPACTED
         self._wake.set()
 
     def leadership_stopped(self) -> None:
-        """Leave the rest to the next leader."""
+        """Stop deleting rows; the next leader continues the compaction."""
         self._leading = False
 
     async def run(self) -> None:
-        """Compact until cancelled."""
-        ASKER.set(self)  # its reads are long, and have turns of their own
+        """Delete compacted rows whenever this member is the leader, until cancelled."""
+        ASKER.set(self)  # schedule these long reads as a separate client
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -95,11 +97,11 @@ class Compactor:
             return False
 
     def _goes_on(self, revision: int) -> bool:
-        """Whether there is something to delete, and no later revision has been compacted."""
+        """Return whether this leader has rows left to delete and ``revision`` is the target."""
         return self._leading and self._pending() and revision == self._machine.compact_revision
 
     async def _delete(self, revision: int) -> None:
-        """Delete what a revision does not need, unless a later one is compacted meanwhile."""
+        """Run compaction steps for ``revision`` until done or a later revision is compacted."""
         request = rpc_pb2.CompactionRequest(revision=revision)
         while self._goes_on(revision):
             await self._write(Command(Kind.COMPACT_STEP, request))
@@ -108,14 +110,17 @@ class Compactor:
         try:
             await self._replica.write(step)
         except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
-            # A step may be repeated: it starts from the cursor that the tables hold.
+            # Retrying a step is safe, because it starts from the cursor stored in the database.
             logger.info("compaction step failed, will be repeated: %s", failure)
             await asyncio.sleep(_RETRY_S)
             return False
         return True
 
     async def _delete_found(self, revision: int) -> None:
-        """Delete what a revision does not need, looked for before. Steps do what is left."""
+        """Find the obsolete rows with an index scan and delete them in batches.
+
+        If this fails or is interrupted, ordinary compaction steps delete the rest.
+        """
         turns, is_whole = asyncio.Semaphore(STEPS_AT_ONCE), True
 
         async def delete(rows: CompactRows) -> None:
@@ -146,42 +151,47 @@ class Compactor:
             await delete(CompactRows(revision, (), are_last=True))
 
     async def _remember_hash(self, revision: int) -> None:
-        """Store what HashKV answers at ``revision``, while all that it looks at is there."""
+        """Store the HashKV result for ``revision`` before any of the rows that it covers are
+        deleted.
+        """
         try:
             found = await hashkv.hash_before(self._reader, revision)
             if found is not None:
                 await self._replica.write(Command(Kind.COMPACT_HASH, found))
         except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
-            # The rows must go all the same.
+            # Compaction proceeds without the hash.
             logger.warning("a hash is not remembered", extra={"reason": str(failure)})
         self._hashed = revision
 
 
-# --- without being asked --------------------------------------------------------------------------
-# Source: etcd 3.6. Every member keeps count, only the leader compacts, so that a new leader knows
-# what an earlier one would have compacted.
+# --- auto-compaction ------------------------------------------------------------------------------
+# This follows etcd 3.6. Every member samples the revision but only the leader compacts, so a new
+# leader knows what the previous one would have compacted.
 class Policy(Protocol):
-    """Decides what to compact; knows nothing of clusters."""
+    """Decides when to auto-compact and at which revision. It does no I/O."""
 
     @property
     def interval_s(self) -> float:
-        """Time between two looks."""
+        """The time between two evaluations of the policy, in seconds."""
 
     def sample(self, revision: int) -> None:
-        """Take note of the store's revision, at the beginning of each interval."""
+        """Record the store's current revision. Called at the start of each interval."""
 
     def wanted(self, revision: int, now_s: float) -> int:
-        """Return the revision to compact at, at the end of an interval on a leader; 0: none."""
+        """Return the revision to compact at, or 0 for none.
+
+        The leader calls it after each interval.
+        """
 
     def compacted(self, revision: int, now_s: float) -> None:
-        """That revision has been compacted, by whomever."""
+        """Record that ``revision`` has been compacted, by this member or by a client."""
 
 
 class PeriodicPolicy:
-    """Keeps the history of ``period_s``.
+    """The auto-compaction policy that retains the history of the last ``period_s`` seconds.
 
-    The revision is sampled ten times an interval, which is the period or an hour if that is less.
-    The first compaction comes after one whole period, later ones after each interval.
+    The first compaction happens after one full period. Later ones happen once per period, or once
+    per hour if the period is longer. The revision is sampled ten times between two compactions.
     """
 
     def __init__(self, period_s: float, now_s: float) -> None:
@@ -194,22 +204,25 @@ class PeriodicPolicy:
         self._last_revision = 0
 
     def sample(self, revision: int) -> None:
-        """Keep the samples of one period and one interval (etcd behaviour)."""
+        """Record the current revision and drop samples older than the period."""
         self._samples.append(revision)
 
-    def wanted(self, revision: int, now_s: float) -> int:  # noqa: ARG002 (the policy's shape)
-        """Return the oldest sample, unless that was the last revision compacted."""
+    def wanted(self, revision: int, now_s: float) -> int:  # noqa: ARG002 (required by the interface)
+        """Return the oldest sampled revision, or 0 if it is too early or that one is compacted."""
         oldest = self._samples[0]
         too_early = now_s - self._last_s < self._wait_s
         return 0 if too_early or oldest == self._last_revision else oldest
 
     def compacted(self, revision: int, now_s: float) -> None:
-        """Wait for an interval from now on."""
+        """Record a compaction, and start the wait for the next one."""
         self._last_revision, self._last_s, self._wait_s = revision, now_s, self._interval_s
 
 
 class RevisionPolicy:
-    """Keeps the newest ``retention`` revisions; looks every five minutes."""
+    """The auto-compaction policy that retains the last ``retention`` revisions.
+
+    It is evaluated every five minutes.
+    """
 
     interval_s = REVISION_INTERVAL_S
 
@@ -218,20 +231,20 @@ class RevisionPolicy:
         self._last_revision = 0
 
     def sample(self, revision: int) -> None:
-        """What was is of no interest."""
+        """Do nothing: this policy needs no samples of earlier revisions."""
 
-    def wanted(self, revision: int, now_s: float) -> int:  # noqa: ARG002 (the policy's shape)
-        """Return the revision below which nothing need be kept, unless it was the last one."""
+    def wanted(self, revision: int, now_s: float) -> int:  # noqa: ARG002 (required by the interface)
+        """Return the current revision minus the retention, or 0 if that is already compacted."""
         target = max(revision - self._retention, 0)
         return 0 if target == self._last_revision else target
 
-    def compacted(self, revision: int, now_s: float) -> None:  # noqa: ARG002 (the policy's shape)
-        """Take note of it."""
+    def compacted(self, revision: int, now_s: float) -> None:  # noqa: ARG002 (required by the interface)
+        """Record the compacted revision so that it is not requested again."""
         self._last_revision = revision
 
 
 class AutoCompactor:
-    """Follows a policy; compacts while this member leads."""
+    """The task that requests compactions according to a policy while this member is the leader."""
 
     def __init__(
         self,
@@ -246,7 +259,7 @@ class AutoCompactor:
         self._now_s = now_s
 
     async def run(self) -> None:
-        """Compact until cancelled."""
+        """Evaluate the policy once per interval and compact when it says so, until cancelled."""
         policy = self._policy
         while True:
             policy.sample(self._machine.revision)
@@ -262,9 +275,9 @@ class AutoCompactor:
         try:
             await self._replica.write(Command(Kind.COMPACT, request))
         except errors.Compacted:
-            pass  # somebody else was faster
+            pass  # a client has already compacted this revision
         except errors.DqliteError as failure:
-            # The same revision is wanted again at the end of the next interval.
+            # The policy is evaluated again after the next interval.
             logger.warning("auto compaction failed", extra={"reason": str(failure)})
             return
         else:
@@ -272,13 +285,14 @@ class AutoCompactor:
         self._policy.compacted(revision, self._now_s())
 
 
-# --- how long it takes ----------------------------------------------------------------------------
+# --- metrics --------------------------------------------------------------------------------------
 class CompactionTimes:
-    """How long compactions take, from the committed request until nothing is left to delete."""
+    """Measures each compaction's duration, from its commit until its last row is deleted."""
 
     def __init__(self, machine: EtcdMachine) -> None:
         self.duration_ms = Histogram(_DURATIONS_MS)
-        self.last_ended_s = 0.0  # since 1970; 0: none has since the start
+        # Unix time; 0 if no compaction has finished since the process started.
+        self.last_ended_s = 0.0
         self._machine = machine
         self._finished = machine.compact_finished
         self._begun: float | None = None
@@ -288,7 +302,8 @@ class CompactionTimes:
         machine = self._machine
         if machine.compact_finished > self._finished:
             self._finished = machine.compact_finished
-            if self._begun is not None:  # otherwise it was found under way at the start
+            # None if the compaction was in progress when the process started.
+            if self._begun is not None:
                 self.duration_ms.observe((time.monotonic() - self._begun) * 1000)
                 self._begun = None
             self.last_ended_s = time.time()

@@ -1,8 +1,8 @@
-"""How many keys an interval holds, without counting them all each time.
+"""Caches of the key count and the response size of key ranges.
 
-Who lists keys asks again and again: each page of a list tells how many are left, and monitoring
-counts the same intervals every minute. What was counted at one revision is right at another once
-the changes between the two are reckoned in, whichever of them is the later.
+Clients query the same ranges repeatedly: every page of a paginated list reports how many keys
+remain, and monitoring counts the same ranges every minute. A value cached at one revision gives the
+value at another, earlier or later, after adjusting for the changes between the two.
 """
 
 from __future__ import annotations
@@ -14,20 +14,24 @@ from dqlite_py.kv.store import View
 from dqlite_py.pb import rpc_pb2
 
 INTERVALS_REMEMBERED = 1000
-LEAST_REMEMBERED = 1000  # keys: fewer are counted as quickly
-ENDS_BYTES = 4096  # of an interval that is remembered: a request may have longer ones
-DEARER = 4  # times as much as to count a key it takes to look at a change, at worst
+LEAST_REMEMBERED = 1000  # smaller ranges are just as fast to count again
+ENDS_BYTES = 4096  # limit on the key plus the range end; requests may have longer ones
+DEARER = 4  # worst-case cost of examining one change, relative to counting one key
 
 
 class Counts:
-    """The intervals that were counted lately. Any thread."""
+    """A thread-safe LRU cache of the number of live keys in recently counted ranges."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[bytes, bytes], tuple[int, int]] = {}  # ends: id bound, keys
+        # (key, range end) -> (row id bound, key count).
+        self._known: dict[tuple[bytes, bytes], tuple[int, int]] = {}
         self._lock = Lock()
 
     def count(self, view: View, key: bytes, range_end: bytes, bound: int) -> int:
-        """Return how many live keys an interval holds as of ``bound``, which ``view`` can show."""
+        """Return the number of live keys in a range as of row id ``bound``, and cache it.
+
+        ``bound`` must be readable in ``view``.
+        """
         known = self._known.get((key, range_end))
         size = None if known is None else _changed(view, key, range_end, known, bound)
         if size is None:
@@ -36,7 +40,7 @@ class Counts:
         return size
 
     def note(self, key: bytes, range_end: bytes, bound: int, size: int) -> None:
-        """Remember that the interval has so many keys as of ``bound``."""
+        """Cache that a range has ``size`` live keys as of row id ``bound``."""
         with self._lock:
             self._known.pop((key, range_end), None)
             if size >= LEAST_REMEMBERED and len(key) + len(range_end) <= ENDS_BYTES:
@@ -46,20 +50,24 @@ class Counts:
 
 
 class Sizes:
-    """How long whole lists are that were sent lately, which their clients are told first.
+    """A thread-safe LRU cache of the encoded size of recent large range responses.
 
-    Whoever lists an interval again finds most of it as it was. Any thread.
+    gRPC sends a message's length before its content. When a client lists the same range again, most
+    keys are unchanged, so only the changed keys have to be measured.
     """
 
     def __init__(self) -> None:
-        # By ends and whether values count: the id bound, keys, bytes.
+        # (key, range end, with values) -> (row id bound, key count, size in bytes)
         self._known: dict[tuple[bytes, bytes, bool], tuple[int, int, int]] = {}
         self._lock = Lock()
 
     def find(
         self, view: View, request: rpc_pb2.RangeRequest, revision: int
     ) -> tuple[int, int] | None:
-        """Return keys and bytes at ``revision``, None if they do not follow from what is known."""
+        """Return the key count and encoded size at ``revision``, or None on a cache miss.
+
+        It is also a miss if the changes since the cached revision are compacted or too many.
+        """
         key, range_end, with_value = request.key, request.range_end, not request.keys_only
         known = self._known.get((key, range_end, with_value))
         if known is None:
@@ -81,7 +89,7 @@ class Sizes:
     def note(
         self, request: rpc_pb2.RangeRequest, revision: int, keys: int, size_bytes: int
     ) -> None:
-        """Remember how long a list was."""
+        """Cache the key count and encoded size of the response to ``request`` at ``revision``."""
         name = request.key, request.range_end, not request.keys_only
         with self._lock:
             self._known.pop(name, None)
@@ -94,7 +102,11 @@ class Sizes:
 def _changed(
     view: View, key: bytes, range_end: bytes, known: tuple[int, int], bound: int
 ) -> int | None:
-    """Return the size as of ``bound``, None if the history between the two does not tell it."""
+    """Adjust a cached key count to row id ``bound``.
+
+    Returns None if the history between the two is compacted, not in the view, or too long to be
+    worth it.
+    """
     known_bound, size = known
     first, last = min(known_bound, bound), max(known_bound, bound)
     if first == last:

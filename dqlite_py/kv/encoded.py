@@ -1,7 +1,7 @@
-"""Keys as they travel: encoded on the thread that reads them, for the event loop has other clients.
+"""Protobuf encoding of range responses on reader threads, which keeps the event loop free.
 
-Protobuf copies a message to nest it. So small rows are encoded many at a time, and large values are
-put behind their heads as they were read.
+Protobuf copies a message when it is nested in another. To avoid those copies, small rows are
+encoded many at a time, and a large value is appended to a hand-encoded field header as it was read.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from dqlite_py.http.grpc.messages import Flowing, InPieces
 from dqlite_py.kv.store import MAIN_SHIFT, Row
 from dqlite_py.pb import kv_pb2, rpc_pb2
 
-PIECE_BYTES = 64 * 1024  # of an answer, to be copied at once
-ROW_BYTES = 64  # what a row takes besides key and value, roughly
+PIECE_BYTES = 64 * 1024  # approximate size of the part of a response that is copied at once
+ROW_BYTES = 64  # approximate encoded size of a row without its key and value
 LARGE_VALUE_BYTES = 1024
 _KVS = b"\x12"  # tag of field 2 of a RangeResponse
-_VALUE = b"\x2a"  # of field 5 of a KeyValue
-_RANGE_RESPONSE = b"\x0a"  # of field 1 of a RangeStreamResponse
+_VALUE = b"\x2a"  # tag of field 5 of a KeyValue
+_RANGE_RESPONSE = b"\x0a"  # tag of field 1 of a RangeStreamResponse
 
 
 def varint(number: int) -> bytes:
-    """Return a positive number as protobuf encodes it."""
-    if number < 1 << 7:  # by far the most
+    """Encode a non-negative integer as a protobuf varint."""
+    if number < 1 << 7:  # the most common case
         return b"%c" % number
     if number < 1 << 14:
         return b"%c%c" % (number & 0x7F | 0x80, number >> 7)
@@ -33,21 +33,22 @@ def varint(number: int) -> bytes:
 
 
 SHORT_LIMIT = 1 << 12
-SHORT = tuple(map(varint, range(SHORT_LIMIT)))  # looked up sooner than made
+SHORT = tuple(map(varint, range(SHORT_LIMIT)))  # a lookup is faster than encoding
 
 
 def headed(tag: bytes, size_bytes: int) -> bytes:
-    """Return what stands before so many bytes of a protobuf field: its tag, the length."""
+    """Return the tag and length that precede a length-delimited protobuf field."""
     return tag + varint(size_bytes)
 
 
 def pair(
     key: bytes, create_revision: int, mod_revision: int, version: int, lease: int, value: bytes
 ) -> bytes:
-    """Return an encoded KeyValue."""
+    """Return a serialized KeyValue message with these fields."""
     size_bytes = len(value)
     if not lease and size_bytes > 0 and 0 < version < SHORT_LIMIT > len(key):
-        # Nearly all: by hand in half the time, which counts for millions.
+        # The common case. Encoding it by hand takes half the time, which matters for millions of
+        # rows.
         return b"\n%b%b\x10%b\x18%b %b*%b%b" % (
             SHORT[len(key)],
             key,
@@ -68,20 +69,21 @@ def pair(
 
 
 class Encoder:
-    """Takes rows one by one; any thread.
+    """Builds an encoded RangeResponse incrementally from rows. Usable on any one thread.
 
-    What ``response`` has of them at the end is not encoded yet, and comes behind all ``pieces``.
+    ``chunks`` holds the rows that are already encoded. ``response`` holds the last small rows,
+    which are not encoded yet and belong after all chunks.
     """
 
     def __init__(self) -> None:
         self.pieces = InPieces()
         self.response = rpc_pb2.RangeResponse()
-        self.size_bytes = 0  # of keys and values, and ROW_BYTES for each
-        self._parts: list[bytes] = []  # of the next piece, before the rows in ``response``
-        self._waiting_bytes = 0  # in both
+        self.size_bytes = 0  # keys and values, plus ROW_OVERHEAD_BYTES per row
+        self._parts: list[bytes] = []  # start of the next chunk; precedes the rows in ``response``
+        self._waiting_bytes = 0  # in ``_parts`` and ``response`` together
 
     def add(self, row: Row) -> None:
-        """Take the next row."""
+        """Append one row to the response."""
         value = row.value or b""
         if len(value) < LARGE_VALUE_BYTES:
             self.response.kvs.add(
@@ -97,7 +99,7 @@ class Encoder:
         self._took(len(row.key) + len(value) + ROW_BYTES)
 
     def add_encoded(self, fields: bytes) -> None:
-        """Take the next rows as ``plain_rows`` has them."""
+        """Append rows that ``bulk_encoding`` has already encoded as RangeResponse fields."""
         self._settle()
         self._parts.append(fields)
         self._took(len(fields))
@@ -110,18 +112,18 @@ class Encoder:
             self._cut()
 
     def finish(self) -> None:
-        """Take note that no row follows."""
+        """Close the last chunk. Call this after the last row has been added."""
         if self._parts:
             self._cut()
 
     def all_pieces(self) -> InPieces:
-        """Return all rows encoded; ``response`` is empty then."""
+        """Encode the remaining rows and return all chunks, leaving ``response`` empty."""
         self._settle()
         self.finish()
         return self.pieces
 
     def answer(self, rest: rpc_pb2.RangeResponse) -> rpc_pb2.RangeResponse | EncodedRange:
-        """Return the answer that has these rows and ``rest``."""
+        """Return a response with the added rows and the fields of ``rest``, such as the header."""
         self.response.MergeFrom(rest)
         return EncodedRange(self.response, self.pieces) if self.pieces else self.response
 
@@ -138,7 +140,7 @@ class Encoder:
         self._parts += (headed(_KVS, size_bytes) + head, value, lease)
 
     def _settle(self) -> None:
-        """Encode the small rows: what comes now stands behind them."""
+        """Encode the pending small rows, so that whatever is appended next follows them."""
         if self.response.kvs:
             self._parts.append(self.response.SerializeToString())
             self.response.Clear()
@@ -150,7 +152,10 @@ class Encoder:
 
 
 class EncodedRange:
-    """An answer whose first keys are encoded; ``response`` has the last ones, and all the rest."""
+    """A RangeResponse whose leading keys are already serialized into chunks.
+
+    A protobuf message holds the remaining keys and all other fields.
+    """
 
     def __init__(self, response: rpc_pb2.RangeResponse, pieces: InPieces) -> None:
         self._response = response
@@ -158,34 +163,34 @@ class EncodedRange:
 
     @property
     def header(self) -> rpc_pb2.ResponseHeader:
-        """The header, which can still be changed."""
+        """The response header, which can be modified until the response is serialized."""
         return self._response.header
 
     @property
     def has_header(self) -> bool:
-        """Whether there is one: of a stream's pieces, the last has."""
+        """Whether the response has a header. In a RangeStream only the last message has one."""
         return self._response.HasField("header")
 
     @property
     def size_bytes(self) -> int:
-        """How much is encoded by now."""
+        """The size in bytes of the chunks that are already serialized."""
         return sum(map(len, self._pieces))
 
     def encoded(self) -> InPieces | Flowing:
-        """Return the whole message."""
+        """Return the complete RangeResponse message as a sequence of serialized chunks."""
         return InPieces((*self._pieces, self._response.SerializeToString()))
 
     def streamed(self) -> bytes:
-        """Return it as a message of RangeStream."""
+        """Return the response serialized as one RangeStreamResponse message."""
         last = self._response.SerializeToString()
         size_bytes = sum(map(len, self._pieces)) + len(last)
         return b"".join((headed(_RANGE_RESPONSE, size_bytes), *self._pieces, last))
 
 
 class LongRange(EncodedRange):
-    """An answer whose keys are read only when the client has taken those before.
+    """A RangeResponse whose keys are read from the database only as the client consumes them.
 
-    It holds none of them: a client that takes nothing may ask for many such answers.
+    It holds no keys in memory, because a client could request many such responses and read none.
     """
 
     def __init__(
@@ -194,13 +199,13 @@ class LongRange(EncodedRange):
         keys_bytes: int,
         read: Callable[[], AsyncGenerator[InPieces, None]],
     ) -> None:
-        """``read`` gives the keys, encoded: exactly ``keys_bytes``."""
+        """``read`` must yield the encoded keys, exactly ``keys_bytes`` bytes in total."""
         super().__init__(response, InPieces())
         self._keys_bytes = keys_bytes
         self._read = read
 
     def encoded(self) -> Flowing:
-        """Return the whole message, to be taken once."""
+        """Return the complete message as a stream of chunks, which can be consumed only once."""
         last = self._response.SerializeToString()
         return Flowing(self._keys_bytes + len(last), self._flow(last))
 

@@ -1,12 +1,13 @@
-"""HashKV: etcd's checksum over the history of keys, equal to etcd's for equal history.
+"""HashKV, etcd's checksum of the key history, and the corruption check that is built on it.
 
-It must be the same on all members, so that a disk that changed bits is noticed (etcd 3.6). The
-leader compares now and then and raises the alarm CORRUPT, which stops all writes; a member may also
-compare before it serves.
+For the same history the checksum equals etcd's. It must be equal on all members, so a difference
+reveals corruption on a disk (etcd 3.6). The leader compares the members periodically and raises the
+CORRUPT alarm, which stops all writes. A member can also compare itself with its peers before it
+starts serving.
 
-SQLite encodes most rows (``plain_rows``), so two threads read the history at once, one the part
-behind the other's; a checksum of the whole follows from those of its parts. Every row is read each
-time: a figure that was remembered would hide what a disk has changed since.
+SQLite encodes most rows (``bulk_encoding``) without holding the GIL, so two threads hash
+consecutive chunks concurrently and their checksums are combined. Every row is read every time,
+because a cached checksum would hide later corruption.
 """
 
 from __future__ import annotations
@@ -37,21 +38,22 @@ from dqlite_py.replica.contract import ReplicaPort
 T = TypeVar("T")
 
 METHOD = "kv.hash"
-CALL_TIMEOUT_S = 120.0  # a hash reads the whole history
-START_TRIES = 20  # a server that has just started is not connected yet
+CALL_TIMEOUT_S = 120.0  # long, because a hash reads the whole history
+START_TRIES = 20  # a server that has just started is not connected to its peers yet
 START_PAUSE_S = 0.1
 
-_CHUNK_ROWS = 8000  # of one read: ten milliseconds, so that its asker's reads count as short ones
+_CHUNK_ROWS = 8000  # per read: about 10 ms, so that the read scheduler treats it as a short read
 _CHUNK_BYTES = 8 * 1024 * 1024
-_TOGETHER_ROWS = 1024  # that SQLite encodes as one value
-_TOGETHER_BYTES = 512 * 1024  # of them, as large as those before
-_TIMES_USUAL = 4  # as large as those before it a row may be among them
+_TOGETHER_ROWS = 1024  # rows that SQLite encodes in one query
+_TOGETHER_BYTES = 512 * 1024  # target size of a batch, estimated from the previous rows
+_TIMES_USUAL = 4  # a row in a batch may be this many times the usual size
 _UNKNOWN = -2
-_SEED = b"key"  # etcd behaviour: the checksum starts with the name of etcd's own table
+_SEED = b"key"  # etcd behaviour: the checksum starts with the name of etcd's bucket
 
-# etcd behaviour: at or below the compact revision a row counts only if compaction at the revision
-# asked for would keep it, that is if it is the key's newest there and no tombstone. When no key at
-# all is alive there, what compaction at the compact revision left counts.
+# etcd behaviour: a row at or below the compact revision is hashed only if a compaction at the
+# requested revision would keep it, that is, if it is the key's newest row there and not a
+# tombstone. If no key at all is live at that revision, the rows kept at the compact revision are
+# hashed.
 _OLD = """SELECT id, key, create_revision, version, lease, value FROM revisions AS row
     WHERE id>=? AND id<? AND id&1=0 AND NOT EXISTS(
         SELECT 1 FROM revisions AS newer WHERE newer.key=row.key AND newer.id>row.id AND newer.id<?)
@@ -62,7 +64,7 @@ _CHANGES = "SELECT COUNT(*) FROM (SELECT 1 FROM revisions WHERE id>=? AND id<? L
 _SUPERSEDED = """SELECT older.id FROM revisions AS newer CROSS JOIN revisions AS older
     ON older.key=newer.key AND older.id<newer.id
     WHERE newer.id>=? AND newer.id<? AND older.id<?"""
-_SUPERSEDED_MAX = 50_000  # held in memory: a few MB
+_SUPERSEDED_MAX = 50_000  # a few MB of memory
 
 _REVISION = struct.Struct(">QcQ")
 
@@ -70,10 +72,11 @@ logger = logging.getLogger(__name__)
 
 
 class _Progress(NamedTuple):
-    """A checksum under way: fixed revisions, the next row id, the checksum of all before it.
+    """The state of a HashKV computation between two reads.
 
-    Rows up to the compact revision must be their key's newest below ``keep_bound``; no compaction
-    changes what their checksum is.
+    ``checksum`` covers all rows before ``next_id``. A row at or below the compact revision is
+    hashed only if it is its key's newest row below ``keep_bound``, so compaction cannot change the
+    checksum of those rows.
     """
 
     revision: int
@@ -82,45 +85,46 @@ class _Progress(NamedTuple):
     next_id: int
     checksum: int
     current_revision: int
-    compacted_checksum: int  # of the rows up to the compact revision, once all are read
-    superseded: Sequence[int] | None = None  # of these rows, if a finished compaction left them
-    ids_each: int = 0  # how many the next read should span, once that is known
+    compacted_checksum: int  # covers the rows up to the compact revision, once they are read
+    # Rows up to the compact revision that are skipped; None if unknown.
+    superseded: Sequence[int] | None = None
+    ids_each: int = 0  # width of the id range of the next read; 0 until it is estimated
 
     @property
     def finished(self) -> bool:
-        """Whether all rows are in the checksum."""
+        """Whether every row up to the requested revision has been hashed."""
         return self.next_id >= store.bound(self.revision)
 
     @property
     def part_end(self) -> int:
-        """The end of the rows that are read in the same way as the next one."""
+        """The end id of the current section: the compacted rows, or the rows after them."""
         end, compacted = store.bound(self.revision), self.compacted_end
         return compacted if self.next_id < compacted else end
 
     @property
     def middle(self) -> int:
-        """Where a second thread can begin meanwhile, 0 if nowhere."""
+        """The row id at which a second thread can hash concurrently, or 0 if it cannot."""
         middle = self.next_id + self.ids_each
         knows_rows = self.next_id >= self.compacted_end or self.superseded is not None
         return middle if self.ids_each and knows_rows and middle < self.part_end else 0
 
     def answer(self, asked: int) -> rpc_pb2.HashKVResponse:
-        """Return the answer to whom asked for that revision, 0 meaning the current one."""
+        """Build the response for the requested revision, where 0 means the current revision."""
         revision = asked or self.revision
         return _answer(self.checksum, self.compact_revision, revision, self.current_revision)
 
     @property
     def compacted_end(self) -> int:
-        """The first id behind the rows that a compaction has thinned out."""
+        """The first row id after the compact revision, limited to the requested revision."""
         return min(store.bound(self.compact_revision), store.bound(self.revision))
 
 
 async def hash_kv(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVResponse:
-    """Checksum this member's history up to ``revision`` (0: the current one).
+    """Compute the checksum of this member's key history up to ``revision`` (0 for the current one).
 
-    Up to a negative revision there is nothing, and its checksum is answered (etcd behaviour).
-    Raises FutureRevision or Compacted. Runs in chunks, so that no read transaction lasts long; what
-    a compaction takes meanwhile and was read already is read once more.
+    A negative revision gives the checksum of an empty history (etcd behaviour). Raises
+    FutureRevision or Compacted. The history is read in chunks to keep read transactions short. If a
+    compaction affects rows that were already hashed, they are hashed again.
     """
 
     def chunk(now: _Progress | None, view: View) -> _Progress:
@@ -137,10 +141,11 @@ async def hash_kv(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVRespo
 
 
 async def hash_before(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVResponse | None:
-    """Return what ``hash_kv`` answered for a compact revision before it became one.
+    """Return the HashKV result that a compact revision had just before it was compacted.
 
-    None if ``revision`` is none, or nobody knows any more. The leader stores the answer before the
-    first row goes, so all members give the same.
+    Returns None if ``revision`` is not a recent compact revision, or if the result can no longer be
+    computed. The leader stores the result before it deletes the first row, so all members agree on
+    it.
     """
 
     def chunk(now: _Progress | None, view: View) -> rpc_pb2.HashKVResponse | _Progress | None:
@@ -153,7 +158,7 @@ async def hash_before(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVR
         if stored >= 0:
             return _answer(stored, since, revision, view.revision)
         if store.get_meta(view.session, store.COMPACT_STARTED, store.NEVER_COMPACTED) > since:
-            return None  # some of its rows are gone
+            return None  # compaction has already deleted some of the rows
         return _advance(view, now or _begin(view, revision, since))
 
     progress: _Progress | None = None
@@ -168,7 +173,7 @@ async def hash_before(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVR
 async def _read_on(
     reader: CommittedReader, now: _Progress | None, chunk: Callable[[_Progress | None, View], T]
 ) -> T | _Progress:
-    """Read the next chunk, and on another thread the one behind it."""
+    """Hash the next chunk and, if possible, the following chunk on a second thread."""
     if now is None or not now.middle:
         return await reader.read(partial(chunk, now), inline=False)
     found, part = await both(
@@ -178,13 +183,13 @@ async def _read_on(
     if part is None or not isinstance(found, _Progress) or found.next_id != now.middle:
         return found
     if (found.revision, found.compact_revision) != (now.revision, now.compact_revision):
-        return found  # it was begun anew
+        return found  # the hash was restarted
     checksum = joined(found.checksum, part.checksum, part.size_bytes)
     return _behind(found, part._replace(checksum=checksum))
 
 
 def _compacted_since(view: View, revision: int) -> int | None:
-    """Return the compact revision before ``revision``, None if that is not compacted here."""
+    """Return the compact revision that preceded ``revision``, or None if there is no record."""
     if not 0 < revision <= view.compact_revision:
         return None
     name = store.of_compaction(store.COMPACTED_SINCE, revision)
@@ -219,7 +224,7 @@ def _begin(view: View, revision: int, compact_revision: int) -> _Progress:
 
 
 def _thinned_out(view: View, revision: int, now: _Progress) -> _Progress:
-    """Go on after a compaction of rows that are still to be read, or were read as they had been."""
+    """Adjust the progress after a concurrent compaction, restarting the hash if necessary."""
     if view.compact_revision == now.compact_revision:
         return now
     if view.compact_revision > now.revision or now.keep_bound != store.bound(now.revision):
@@ -230,7 +235,7 @@ def _thinned_out(view: View, revision: int, now: _Progress) -> _Progress:
 
 
 class _Part(NamedTuple):
-    """Some rows, summed up."""
+    """The checksum, size and id range of a run of consecutive rows."""
 
     rows: int
     size_bytes: int
@@ -240,7 +245,7 @@ class _Part(NamedTuple):
 
 
 def _advance(view: View, progress: _Progress) -> _Progress:
-    """Read from the next row on, up to the middle if a second thread begins there."""
+    """Hash the next chunk, stopping at the row where the second thread starts, if there is one."""
     if progress.next_id < progress.compacted_end and progress.superseded is None:
         progress = progress._replace(superseded=_superseded(view, progress))
     end = progress.middle or progress.part_end
@@ -248,7 +253,7 @@ def _advance(view: View, progress: _Progress) -> _Progress:
 
 
 def _part_behind(progress: _Progress, view: View) -> _Part | None:
-    """Read from the middle on; None if a compaction has begun to take rows."""
+    """Hash the second thread's chunk. Returns None if a compaction has started to delete rows."""
     started = store.get_meta(view.session, store.COMPACT_STARTED, store.NEVER_COMPACTED)
     if started > progress.compact_revision:
         return None
@@ -257,19 +262,19 @@ def _part_behind(progress: _Progress, view: View) -> _Part | None:
 
 
 def _behind(progress: _Progress, part: _Part) -> _Progress:
-    """Return the progress with the rows that came next."""
+    """Return the progress after the next run of hashed rows, with a new estimate of chunk width."""
     if part.first_id < progress.compacted_end:
         progress = progress._replace(compacted_checksum=part.checksum)
     ids = (part.next_id - part.first_id) * _CHUNK_ROWS // max(part.rows, _CHUNK_ROWS // 4, 1)
     return progress._replace(
         next_id=part.next_id,
         checksum=part.checksum,
-        ids_each=ids * 3 // 4,  # so that few reads end before
+        ids_each=ids * 3 // 4,  # a margin, so that most reads reach the end of their id range
     )
 
 
 def _sum_up(view: View, progress: _Progress, first_id: int, end: int, checksum: int) -> _Part:
-    """Extend a checksum by the next rows, up to an id or as many as one read takes."""
+    """Extend ``checksum`` with at most one chunk of the rows from ``first_id`` to ``end``."""
     rows = size_bytes = 0
     next_id, limit = first_id, _TOGETHER_ROWS
     while next_id < end and rows < _CHUNK_ROWS and size_bytes < _CHUNK_BYTES:
@@ -280,7 +285,7 @@ def _sum_up(view: View, progress: _Progress, first_id: int, end: int, checksum: 
             rows += found.rows
             size_bytes += len(found.data)
             next_id = found.next_id
-            if size_bytes >= _CHUNK_BYTES:  # of large rows, which come one by one
+            if size_bytes >= _CHUNK_BYTES:  # can happen with large rows, which arrive one at a time
                 break
         usual_bytes = (size_bytes - before[1]) // max(1, rows - before[0])
         limit = min(_TOGETHER_ROWS, _TOGETHER_BYTES // max(1, usual_bytes) + 1)
@@ -290,7 +295,7 @@ def _sum_up(view: View, progress: _Progress, first_id: int, end: int, checksum: 
 def _changes(
     view: View, progress: _Progress, first_id: int, end: int, limit: int
 ) -> Iterable[Changes]:
-    """Return the next rows as etcd stores them, those that do not count as nothing."""
+    """Return the next rows in etcd's storage encoding. A skipped row contributes no bytes."""
     is_old, superseded = first_id < progress.compacted_end, progress.superseded
     if is_old and superseded is None:
         rows = view.session.execute(_OLD, (first_id, end, progress.keep_bound, limit))
@@ -311,7 +316,10 @@ def _changes(
 def _one_by_one(
     rows: Iterable[tuple[Any, ...]], end: int, limit: int, superseded: frozenset[int] | None
 ) -> Iterable[Changes]:
-    """Return rows that are large or rare. With ``superseded`` tombstones do not count either."""
+    """Encode rows one at a time; the general path for rows that SQLite cannot encode in bulk.
+
+    If ``superseded`` is not None, the rows in it and all tombstones are skipped.
+    """
     count = 0
     for row_id, key, create_revision, version, lease, value in rows:
         count += 1
@@ -328,13 +336,13 @@ def _one_by_one(
         yield Changes(0, b"", end)
 
 
-# --- checksums of parts that were read at once ----------------------------------------------------
-_POLYNOMIAL = 0x82F63B78  # CRC-32C's; the highest bit stands for 1, the next for x
+# --- combining the checksums of chunks ------------------------------------------------------------
+_POLYNOMIAL = 0x82F63B78  # CRC-32C, bit-reversed: the highest bit is the coefficient of 1
 _ONE = 1 << 31
 
 
 def _multiplied(one: int, other: int) -> int:
-    """Return the product of two polynomials modulo CRC-32C's."""
+    """Multiply two polynomials modulo the CRC-32C polynomial."""
     product = 0
     while one:
         if one & _ONE:
@@ -351,18 +359,22 @@ def _power(exponent: int) -> int:
 
 
 def joined(checksum: int, behind: int, size_bytes: int) -> int:
-    """Return the CRC-32C of two parts by theirs and the length of the second."""
+    """Return the CRC-32C of two concatenated byte strings.
+
+    The arguments are the checksum of each string and the length of the second.
+    """
     for exponent in range(size_bytes.bit_length()):
         if size_bytes >> exponent & 1:
-            checksum = _multiplied(checksum, _power(exponent + 3))  # a byte is x**8
+            checksum = _multiplied(checksum, _power(exponent + 3))  # one byte shifts by x**8
     return checksum ^ behind
 
 
 def _superseded(view: View, progress: _Progress) -> Sequence[int] | None:
-    """Return which rows up to the compact revision are not their key's newest at the one asked for.
+    """Return the ids of rows up to the compact revision that a newer row has superseded.
 
-    Once a compaction is finished these are the ones whose keys have changed at or behind it, which
-    is sooner found out than by looking at every key. None if it is not, or if they are too many.
+    After a finished compaction, these can only belong to keys that changed at or after the compact
+    revision, and finding those is faster than checking every key. Returns None if the compaction is
+    unfinished or there are too many changes.
     """
     session, compacted = view.session, progress.compact_revision
     if store.get_meta(session, store.COMPACT_FINISHED, store.NEVER_COMPACTED) < compacted:
@@ -376,10 +388,13 @@ def _superseded(view: View, progress: _Progress) -> Sequence[int] | None:
 
 
 class CorruptionCheck:
-    """Hashes for others, and compares on its own account. Event loop only."""
+    """Compares HashKV between members to detect corruption, and serves peers' hash requests.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, replica: ReplicaPort, machine: EtcdMachine, *, interval_s: float) -> None:
-        """``interval_s`` is the time between comparisons by a leader; 0: there are none."""
+        """``interval_s`` is the time between the leader's periodic checks; 0 disables them."""
         self._replica = replica
         self._machine = machine
         self._reader = CommittedReader(replica, machine)
@@ -387,7 +402,7 @@ class CorruptionCheck:
         replica.register_call(METHOD, self._serve)
 
     async def run(self) -> None:
-        """Compare while this member leads, until cancelled."""
+        """Compare the members periodically while this member is the leader, until cancelled."""
         while self._interval_s > 0:
             await asyncio.sleep(self._interval_s)
             if not self._replica.is_leader:
@@ -398,10 +413,10 @@ class CorruptionCheck:
                 logger.warning("members not compared", extra={"reason": str(failure)})
 
     async def compare(self) -> int:
-        """Compare all members once; return the one that the alarm was raised for, 0 if none.
+        """Compare all members once. Return the id of the member that got a CORRUPT alarm, or 0.
 
-        The leader is judged by its own repeated hash, the others by the leader's: which of two
-        members is right a hash can not tell (etcd behaviour).
+        The leader is checked against a second hash of its own data, and the other members against
+        the leader. A hash cannot show which of two members is right (etcd behaviour).
         """
         before = await self._hash(0)
         others = await self._others(before.hash_revision, tries=1)
@@ -417,10 +432,9 @@ class CorruptionCheck:
         return 0
 
     async def differs_from_others(self) -> bool:
-        """Tell whether some other member that answers has other data than this one.
+        """Return whether any reachable peer has a different hash at this member's current revision.
 
-        Asks at the revision that is applied here. A member that lags, or has compacted more, or
-        can not be reached, says nothing.
+        Peers that lag behind, have a different compact revision, or are unreachable are ignored.
         """
         if not self._machine.has_schema:
             return False
@@ -438,7 +452,7 @@ class CorruptionCheck:
     async def _ask(
         self, member_id: int, revision: int, tries: int
     ) -> rpc_pb2.HashKVResponse | None:
-        """Return a member's hash, None if it has none to offer."""
+        """Request a peer's hash at ``revision``. Returns None if the peer cannot provide it."""
         payload = rpc_pb2.HashKVRequest(revision=revision).SerializeToString()
         reason = ""
         for number in range(tries):
@@ -457,7 +471,9 @@ class CorruptionCheck:
         return None
 
     async def _hash(self, revision: int) -> rpc_pb2.HashKVResponse:
-        """Hash in turns of its own: it takes long, and the server's short reads must not pay."""
+        """Compute the local hash as a separate client of the read scheduler, to protect short
+        reads.
+        """
         before = ASKER.set(self)
         try:
             return await hash_kv(self._reader, revision)
@@ -480,7 +496,7 @@ class CorruptionCheck:
 
 
 def _differ(one: rpc_pb2.HashKVResponse, other: rpc_pb2.HashKVResponse) -> bool:
-    """Tell whether two hashes of one revision and equal compaction are unequal."""
+    """Return whether two hashes differ although their revision and compact revision are equal."""
     comparable = (
         one.hash_revision == other.hash_revision and one.compact_revision == other.compact_revision
     )

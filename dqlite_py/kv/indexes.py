@@ -1,12 +1,13 @@
-"""Users' indexes on expressions of keys and values: for queries, and of no concern to etcd's side.
+"""User-defined indexes on expressions of keys and values, for SQL queries over the keyspace.
 
-An index is a table of values and row ids that two triggers keep, and not one of SQLite's on
-``revisions``: another version of SQLite may evaluate an expression differently, to which a lost
-entry here is nothing, but a damaged index there, for which a member would stop.
+The etcd API never uses them. An index is a table of (value, row id) that two triggers maintain, not
+a native SQLite index on ``revisions``. Another SQLite version might evaluate an expression
+differently. With a table that only loses an entry; a native index would be reported as corrupt,
+which stops the member.
 
-Expressions are a small part of SQLite's: each is evaluated with every put, and a put must not fail
-for it. So there are only functions that take any text, and JSON is looked into only where it is
-some. What is no JSON, or has no such field, is NULL.
+Only a small subset of SQL expressions is allowed, because every put evaluates them and a put must
+never fail for that. All allowed functions accept any text, and JSON paths are applied only to valid
+JSON. A value that is not JSON or lacks the field gives NULL.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from dqlite_py.kv.store import first
 from dqlite_py.replica.contract import Session
 from dqlite_py.sqlite.statements import ERROR, FULL, StatementError
 
-INDEXES_MAX: Final = 16  # each makes puts slower
-SCANNED_BYTES_MAX = 1 << 30  # of the database: to read it all takes seconds, and writes wait
+INDEXES_MAX: Final = 16  # each index slows down every put
+SCANNED_BYTES_MAX = 1 << 30  # creating an index scans the database for seconds and blocks writes
 _NAME: Final = r"(?P<name>[a-z_][a-z0-9_]{0,63})"
-# Of a statement in small letters, with a blank between its words.
+# These patterns match a lower-cased statement with single spaces between its tokens.
 _CREATE: Final = re.compile(
     rf"create index (?P<lenient>if not exists )?{_NAME} on kv \( .+ \)", re.DOTALL
 )
@@ -37,7 +38,7 @@ _TABLE = "CREATE TABLE {table}(value, id INTEGER, PRIMARY KEY(value, id)) WITHOU
 # The limit keeps SQLite from evaluating the expression again for each use of its value.
 _ENTRIES = """SELECT {kept}, id
     FROM (SELECT {expression} AS found, {source} LIMIT -1) WHERE found IS NOT NULL"""
-# Nothing may make a put fail, so an entry that should not be there is replaced.
+# A put must never fail, so an unexpected existing entry is replaced.
 _FILL = "INSERT OR REPLACE INTO {table} {entries}"
 _PUT = "CREATE TRIGGER {table}_put AFTER INSERT ON revisions BEGIN {fill}; END"
 _DELETE = """CREATE TRIGGER {table}_delete AFTER DELETE ON revisions BEGIN
@@ -46,8 +47,8 @@ _SIZE = """SELECT (page_count - freelist_count) * page_size
     FROM pragma_page_count, pragma_freelist_count, pragma_page_size"""
 
 COLUMNS: Final = ("key", "value", "json")
-LENGTH_MAX: Final = 1000  # of the text of one, which bounds its depth as well
-_ARGUMENTS: Final = {  # how many each function takes
+LENGTH_MAX: Final = 1000  # in characters; this also bounds the nesting depth
+_ARGUMENTS: Final = {  # minimum and maximum number of arguments
     "coalesce": (2, 8),
     "ifnull": (2, 2),
     "instr": (2, 2),
@@ -60,38 +61,39 @@ _ARGUMENTS: Final = {  # how many each function takes
     "trim": (1, 1),
     "upper": (1, 1),
 }
-# SQLite looks at a path only as far as the value goes: a mistake at its end would show in some put.
+# SQLite parses a JSON path only as far as the value matches, so an error at the end of the path
+# would surface in some later put. The path is therefore validated here.
 _PATH: Final = re.compile(r"""'\$(\.[^."'\[\]\\]+|\."[^"'\\]+"|\[(#-)?[0-9]{1,9}\])+'""")
 _FIELD: Final = re.compile(r"'[A-Za-z_][A-Za-z0-9_]*'")
 _EXAMPLE: Final = "json_extract(value, '$.spec.nodeName')"
 
 
 class Index(NamedTuple):
-    """An index as its user made it."""
+    """The definition of a user's index on the keyspace: its name and its SQL expression."""
 
     name: str
     expression: str
 
     @property
     def table(self) -> str:
-        """The table that has its entries: ``value`` and the ``id`` of a row of ``revisions``."""
+        """The name of the table that maps the index's values to row ids of ``revisions``."""
         return f"index_{self.name}"
 
 
 class Change(NamedTuple):
-    """What a statement asks for: an index to be made, or without expression to be dropped."""
+    """A parsed CREATE INDEX or DROP INDEX statement. For DROP the target's expression is empty."""
 
     wanted: Index
-    lenient: bool  # IF NOT EXISTS, IF EXISTS
+    lenient: bool  # the statement has IF NOT EXISTS or IF EXISTS
 
     @property
     def creates(self) -> bool:
-        """Whether it makes an index."""
+        """Whether the statement is CREATE INDEX rather than DROP INDEX."""
         return bool(self.wanted.expression)
 
 
 def parse(sql: str) -> Change:
-    """Return what a statement asks for. Raises StatementError for any other statement."""
+    """Parse a CREATE INDEX or DROP INDEX statement. Raises StatementError for anything else."""
     words = [word for word in sqltext.tokens(sql) if word.group() != ";"]
     statement = " ".join(word.group().lower() for word in words)
     if made := _CREATE.fullmatch(statement):
@@ -105,7 +107,7 @@ def parse(sql: str) -> Change:
 
 
 def load(session: Session) -> list[Index]:
-    """Return the indexes, ordered by name."""
+    """Return the user-defined indexes on the keyspace, ordered by name."""
     if first(session, "SELECT 1 FROM sqlite_schema WHERE name='indexes'") is None:
         return []
     query = "SELECT name, expression FROM indexes ORDER BY name"
@@ -113,9 +115,9 @@ def load(session: Session) -> list[Index]:
 
 
 def execute(session: Session, sql: str) -> None:
-    """Make or drop an index, within the caller's transaction.
+    """Execute CREATE INDEX or DROP INDEX within the caller's transaction.
 
-    Raises StatementError before anything is changed.
+    Any StatementError is raised before the database is changed.
     """
     change = parse(sql)
     index, present = change.wanted, load(session)
@@ -175,14 +177,14 @@ def _drop(session: Session, index: Index) -> None:
 
 # --- expressions ----------------------------------------------------------------------------------
 def refusal(message: str) -> StatementError:
-    """Return an error that is about the statement as a whole."""
+    """Build a StatementError that refers to the whole statement, not to a position in it."""
     return StatementError(code=ERROR, message=message, statement=0, offset=-1)
 
 
 def evaluated(expression: str, row: str) -> str:
-    """Return SQL for the expression of a row of ``revisions``, which is called ``row`` there.
+    """Translate a user's index expression into SQL over a row of ``revisions`` named ``row``.
 
-    Raises StatementError for what may not be indexed.
+    Raises StatementError if the expression is not allowed in an index.
     """
     if len(expression) > LENGTH_MAX:
         raise refusal(f"an indexed expression has up to {LENGTH_MAX} characters")
@@ -197,22 +199,23 @@ def evaluated(expression: str, row: str) -> str:
 
 
 def kept(value: str) -> str:
-    """Return SQL for a value as indexes keep it: a text as its bytes, which sort alike.
+    """Return SQL that converts ``value`` to its stored form in an index.
 
-    Python could not take a text that is no UTF-8.
+    Text is stored as a BLOB, which sorts the same way, because Python cannot read invalid UTF-8 as
+    text.
     """
     return f"CASE typeof({value}) WHEN 'text' THEN CAST({value} AS BLOB) ELSE {value} END"
 
 
 class _Reader:
-    """Goes through the words of an expression from left to right."""
+    """A recursive-descent parser that validates an index expression and translates it to SQL."""
 
     def __init__(self, words: list[str], row: str) -> None:
         self.rest = words
         self._text = {name: f"CAST({row}.{name} AS TEXT)" for name in ("key", "value")}
 
     def term(self) -> str:
-        """Take a value, a column, a field of a JSON text, or a function with its arguments."""
+        """Consume a literal, column, JSON field access or function call, and return its SQL."""
         word = self._take()
         name = word.lower()
         if word[0] == "'" and word.isprintable() and word.count("'") % 2 == 0:
@@ -244,7 +247,8 @@ class _Reader:
         if not least <= len(arguments) <= most:
             raise refusal(f"wrong number of arguments to function {name}()")
         if name == "instr" and arguments[1][0] != "'":
-            raise refusal("instr() takes a text to look for here")  # one long value in another
+            # Searching one long value in another would be too slow.
+            raise refusal("instr() takes a text to look for here")
         return f"{name}({', '.join(arguments)})"
 
     def _json_extract(self) -> str:

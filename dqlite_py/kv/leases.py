@@ -1,6 +1,6 @@
-"""The lease tables: which leases exist, with which TTL, and which keys hang on them.
+"""The lease tables: the existing leases, their TTLs, and the keys attached to them.
 
-TTLs are stored, deadlines never: a deadline means something only to the clock of one leader.
+Deadlines are not stored, because a deadline is meaningful only on one leader's clock.
 """
 
 from __future__ import annotations
@@ -16,17 +16,20 @@ _FIRST_KEYS_BYTES = 1 << 20
 
 
 def exists(session: Session, lease: int) -> bool:
-    """Tell whether a lease has been granted and not revoked."""
+    """Return whether a lease has been granted and not revoked."""
     return bool(list(session.execute("SELECT 1 FROM leases WHERE id=?", (lease,))))
 
 
 def takes_keys(session: Session, lease: int) -> bool:
-    """Tell whether keys may be attached to a lease: it exists and is not being ended."""
+    """Return whether keys can be attached to a lease: it exists and is not marked as expired."""
     return bool(list(session.execute("SELECT 1 FROM leases WHERE id=? AND ttl_s>0", (lease,))))
 
 
 def begin_end(session: Session, lease: int) -> None:
-    """Mark a lease as over, for whoever leads, by a TTL of 0: its keys go in several entries."""
+    """Set a lease's TTL to 0, so that any leader treats it as expired.
+
+    This is used when the lease's keys are deleted over several log entries.
+    """
     session.execute("UPDATE leases SET ttl_s=0 WHERE id=?", (lease,))
 
 
@@ -42,12 +45,12 @@ def keys(session: Session, lease: int) -> list[bytes]:
 
 
 def has_keys(session: Session, lease: int) -> bool:
-    """Tell whether any key is attached to a lease."""
+    """Return whether any key is attached to a lease."""
     return bool(list(session.execute("SELECT 1 FROM lease_keys WHERE lease=? LIMIT 1", (lease,))))
 
 
 def first_keys(session: Session, lease: int) -> list[bytes]:
-    """Return the first keys attached to a lease: at most 1,000, or a MiB and one."""
+    """Return the first keys attached to a lease: at most 1,000, and about 1 MiB in total."""
     query = "SELECT key FROM lease_keys WHERE lease=? ORDER BY key LIMIT ?"
     found: list[bytes] = []
     size_bytes = 0
@@ -60,9 +63,9 @@ def first_keys(session: Session, lease: int) -> list[bytes]:
 
 
 def attached_keys(session: Session) -> Iterator[bytes]:
-    """Yield the keys attached to any lease, a page at a time.
+    """Yield every key that is attached to any lease, reading them in batches.
 
-    The caller may leave off: no statement is open while it looks at a key.
+    No statement is open between two keys, so the caller may stop iterating at any time.
     """
     lease, key = -1 << 63, b""
     while True:
@@ -75,18 +78,18 @@ def attached_keys(session: Session) -> Iterator[bytes]:
 
 
 def grant(session: Session, lease: int, ttl_s: int) -> None:
-    """Record a lease; the caller has checked that its id is free."""
+    """Insert a lease. The caller has checked that its id is unused."""
     list(session.execute("INSERT INTO leases(id, ttl_s) VALUES(?, ?)", (lease, ttl_s)))
 
 
 def remove(session: Session, lease: int) -> None:
-    """Forget a lease and its attachments."""
+    """Delete a lease and its key attachments, but not the keys themselves."""
     list(session.execute("DELETE FROM lease_keys WHERE lease=?", (lease,)))
     list(session.execute("DELETE FROM leases WHERE id=?", (lease,)))
 
 
 def move(session: Session, key: bytes, old: int, new: int) -> None:
-    """Detach a key from lease ``old``, if any, and attach it to ``new``, if any, which exists."""
+    """Detach a key from lease ``old`` and attach it to the existing lease ``new``; 0 means none."""
     if old:
         list(session.execute("DELETE FROM lease_keys WHERE lease=? AND key=?", (old, key)))
     if new:

@@ -1,7 +1,9 @@
-"""Lists that are too long to be held: read as their client takes them, two parts at once.
+"""Streaming of range responses that are too large to hold in memory.
 
-All parts are of one revision, fixed with the first. Each is a read of its own, so that a slow
-client holds up no checkpoint. Where it must be told how long an answer is, that is measured before.
+Keys are read as the client consumes them, two parts at a time. All parts are at the same revision,
+which the first read fixes. Each part is a separate read transaction, so a slow client does not
+block checkpoints. For a unary Range call, whose length gRPC sends first, the response is measured
+beforehand.
 """
 
 from __future__ import annotations
@@ -30,12 +32,12 @@ from dqlite_py.replica.contract import ReplicaPort
 
 T = TypeVar("T")
 P = TypeVar("P", Measured, Rows)
-CHANGES_MAX: Final = 64  # of each key that a part may have in it
+CHANGES_MAX: Final = 64  # limit on the assumed number of history rows per key when sizing a part
 _Request = rpc_pb2.RangeRequest
 
 
 class ReadInterval(Protocol):
-    """Reads what a caller may see of an interval."""
+    """A function that reads a key range after checking the caller's permission for it."""
 
     async def __call__(
         self,
@@ -43,22 +45,22 @@ class ReadInterval(Protocol):
         request: rpc_pb2.RangeRequest,
         caller: Caller | None,
     ) -> T:
-        """Run ``query``; raise AuthOldRevision if users have changed since the caller's."""
+        """Run ``query``. Raises AuthOldRevision if the caller's auth revision is out of date."""
 
 
 class _List:
-    """One that is being sent."""
+    """The state of one large range response that is being sent."""
 
     def __init__(
         self, request: _Request, caller: Caller | None, place: Place, replica: ReplicaPort
     ) -> None:
         self.request = request
         self.caller = caller
-        self.place = place  # how far it has come
+        self.place = place  # where the next read starts
         self.running = RunningList(replica)
 
     def section(self, start: bytes, end: bytes) -> tuple[_Request, Place]:
-        """Return the request for some of its keys, and where that begins."""
+        """Return the request and the cursor that read only the keys from ``start`` to ``end``."""
         part = _Request()
         part.CopyFrom(self.request)
         part.range_end = end
@@ -66,7 +68,7 @@ class _List:
 
 
 class LongLists:
-    """Sends them. Event loop only."""
+    """Sends large range responses in parts, with bounded memory. Use it only on the event loop."""
 
     def __init__(
         self, replica: ReplicaPort, machine: EtcdMachine, read: ReadInterval, counts: Counts
@@ -78,7 +80,7 @@ class LongLists:
         self._sizes = Sizes()
 
     async def answer(self, request: _Request, caller: Caller | None, start: Place) -> LongRange:
-        """Find out how long an answer will be, which its client is told first."""
+        """Measure a large response, and return an object that reads its keys on demand."""
         response = rpc_pb2.RangeResponse()
         response.header.revision = start.header_revision
         asked = _List(request, caller, start, self._replica)
@@ -101,14 +103,14 @@ class LongLists:
         return LongRange(response, found.size_bytes, read)
 
     async def _measure(self, asked: _List) -> Measured:
-        """Return the size of a whole answer, its keys, and the last of them."""
+        """Return the encoded size, the key count and the last key of the complete response."""
         request, revision = asked.request, asked.place.revision
         await asked.running.goes_on(revision)
         again = partial(ranges.measure_again, request, asked.place, sizes=self._sizes)
         found = await self._read_on(asked, again)
         if found is None:
             size_bytes, last = 0, b""
-            # So many would not show that they are all.
+            # One row fewer than a read measures, so that the read can detect the end of its part.
             async for parts in self._parts(asked, ranges.measure, ranges.MEASURED_ROWS - 1):
                 size_bytes += sum(part.size_bytes for part in parts)
                 last = next((part.last for part in reversed(parts) if part.last), last)
@@ -123,9 +125,9 @@ class LongLists:
         caller: Caller | None,
         tell: Callable[[EncodedRange], Awaitable[None]],
     ) -> None:
-        """Tell an answer in pieces, the next when one is taken.
+        """Serve a RangeStream call, reading the next message only after ``send`` has returned.
 
-        Raises Compacted in the middle too.
+        Compacted may be raised in the middle of the stream.
         """
         asked = _List(request, caller, Place(request.key), self._replica)
         query = partial(ranges.piece, request, asked.place, counts=self._counts)
@@ -147,7 +149,9 @@ class LongLists:
     async def _parts(
         self, asked: _List, work: Callable[[_Request, Place, View], P], apart: int
     ) -> AsyncGenerator[tuple[P, ...], None]:
-        """Do something for the rest of a list, part by part."""
+        """Apply ``work`` to the rest of the range, one or two parts at a time, and yield the
+        results.
+        """
         async with aclosing(self._pairs(asked, work, apart)) as pairs:
             async for parts in pairs:
                 yield parts
@@ -161,13 +165,14 @@ class LongLists:
     async def _pairs(
         self, asked: _List, work: Callable[[_Request, Place, View], P], apart: int
     ) -> AsyncGenerator[tuple[P, ...], None]:
-        """Do something for two parts at once, as long as a list has two more of full size.
+        """Apply ``work`` to two parts concurrently, as long as two full parts of the range remain.
 
-        A part has the keys between two that lie so many changes ``apart``. Both are given together:
-        one that is kept here would be memory that no bound knows of.
+        The boundaries of a part are ``stride`` history rows apart in the key index. Both results
+        are yielded together, because a result held back here would not count against any memory
+        limit.
         """
         ends: deque[bytes] = deque()
-        usual = apart  # keys of a part; each may have changed many times
+        usual = apart  # target number of keys per part; a key may have many history rows
         while asked.request.limit <= 0 < apart:
             place = asked.place
             await asked.running.goes_on(place.revision)
@@ -184,7 +189,7 @@ class LongLists:
             if found[0].then is not None:
                 found = found[:1]
             then, keys = found[-1].then, sum(part.sent for part in found)
-            if then is not None:  # the rows are larger than those before
+            if then is not None:  # the rows are larger than before, so the read stopped early
                 end, apart = then.start, found[-1].sent // 2
                 usual = apart
                 ends.clear()
@@ -195,9 +200,10 @@ class LongLists:
             yield found
 
     async def _read_on(self, asked: _List, query: Callable[[View], T]) -> T:
-        """Read more of a list that has begun.
+        """Run the next read of a response that has already started.
 
-        Users that change meanwhile do not end it, unless its caller may not read it any more.
+        A concurrent change of users or roles ends the response only if the caller has lost read
+        permission.
         """
         while True:
             caller = asked.caller
@@ -206,7 +212,7 @@ class LongLists:
                 caller = caller._replace(revision=max(caller.revision, state.revision))
             try:
                 return await self._read(query, asked.request, caller)
-            except AuthOldRevision:  # they have changed again
+            except AuthOldRevision:  # users or roles changed again
                 await asyncio.sleep(0)
 
 
@@ -215,7 +221,7 @@ def _joined(parts: Iterable[Rows]) -> InPieces:
 
 
 def _messages(parts: Sequence[Rows]) -> Iterator[EncodedRange]:
-    """Return rows as one message of a stream, unless that is longer than clients take."""
+    """Combine parts into one stream message, or yield them separately if it would be too large."""
     whole = EncodedRange(rpc_pb2.RangeResponse(), _joined(parts))
     if len(parts) > 1 and whole.size_bytes > 2 * ranges.CHUNK_BYTES:
         for part in parts:

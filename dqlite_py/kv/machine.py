@@ -1,9 +1,9 @@
-"""The etcd state machine: executes commands on the leader, and knows on every member what is
-committed.
+"""The replicated state machine of the etcd keyspace.
 
-Two sets of counters live here. The writer's run ahead with speculation and belong to the writer
-thread. The committed ones move on the event loop when entries are applied; other threads may read
-them, each being one attribute.
+It executes commands on the leader and tracks the committed state on every member, so it has two
+sets of counters. The writer's counters include speculation and belong to the writer thread. The
+committed counters advance on the event loop as entries are applied. Other threads may read those,
+because each is a single attribute.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ from dqlite_py.replica.contract import Session
 Mark = tuple[int, int, int, int, Alarms, int, int, AuthState, int]
 LeaseChanges = Sequence[tuple[int, int]] | None
 
-MOST_ALARMS = 30  # more than two kinds for each of a large cluster's members
-STEP_PAGES = 128  # of a defragmentation: each moves one page and changes those that point to it
+MOST_ALARMS = 30  # enough for both alarm types on every member of a large cluster
+STEP_PAGES = 128  # pages per step; moving a page also dirties the pages that point to it
 NO_DOWNGRADE = 0
 _MAJOR_SHIFT = 16
 _PART = r"[0-9A-Za-z.-]+"
@@ -64,7 +64,7 @@ _STOPPED_BY_CORRUPTION = frozenset(
 
 
 class EtcdMachine:
-    """State machine of the database that holds etcd's keys, leases, alarms and users."""
+    """The state machine of the database that holds etcd's keys, leases, alarms and users."""
 
     refuses_first = True
     remembers = True
@@ -78,25 +78,25 @@ class EtcdMachine:
 
     def __init__(self) -> None:
         self.auth = AuthBook()
-        # The writer's, speculative.
+        # Speculative state, owned by the writer thread.
         self._keys = store.Changes()
         self._compact_revision = NEVER_COMPACTED
         self._compact_finished = NEVER_COMPACTED
         self._pace = compaction.Pace()
         self._alarms: Alarms = frozenset()
-        self._alarms_told: Alarms = frozenset()  # by the last note
+        self._alarms_told: Alarms = frozenset()  # as of the last entry metadata
         self._lease_changes: list[tuple[int, int]] = []
-        # Of the batches made here and not applied yet, each with its note.
+        # Lease changes of batches executed here but not yet applied, each with its entry metadata.
         self._leases_ahead: deque[tuple[bytes, tuple[tuple[int, int], ...]]] = deque()
         self._downgrade = NO_DOWNGRADE
-        # Committed, the event loop's.
+        # Committed state, owned by the event loop.
         self.revision = FIRST_REVISION
         self.compact_revision = NEVER_COMPACTED
         self.compact_finished = NEVER_COMPACTED
         self._stored_alarms: Alarms = frozenset()
-        self._disk_alarms: Alarms = frozenset()  # never stored: they last while a disk is full
+        self._disk_alarms: Alarms = frozenset()  # not stored: they last only while a disk is full
         self.downgrade_target = NO_DOWNGRADE
-        self.activity = NOTHING  # since this process began
+        self.activity = NOTHING  # since the process started
         self.lists = RunningLists()
         self.has_schema = False
         self._revision_listeners: list[Callable[[int], None]] = []
@@ -126,25 +126,26 @@ class EtcdMachine:
         """The committed alarms, and NOSPACE for each member whose disk is full."""
         return self._stored_alarms | self._disk_alarms
 
-    # --- subscriptions (loop) ------------------------------------------------------------------
+    # --- subscriptions (event loop) ---------------------------------------------------------------
     def subscribe(self, callback: Callable[[int], None]) -> None:
-        """Call ``callback(revision)`` when the committed revision has moved; it must be quick."""
+        """Call ``callback(revision)`` whenever the committed revision advances; it must be fast."""
         self._revision_listeners.append(callback)
 
     def subscribe_leases(self, callback: Callable[[LeaseChanges], None]) -> None:
-        """Call back with committed lease changes, (id, ttl_s or REVOKED) in order.
+        """Call ``callback`` with each batch's committed lease changes: (id, ttl_s or REVOKED_TTL).
 
-        None in place of the changes means: too many to tell, read the table.
+        The argument is None if the changes are not known individually; the subscriber must then
+        reload the lease table.
         """
         self._lease_listeners.append(callback)
 
     def subscribe_compaction(self, callback: Callable[[], None]) -> None:
-        """Call back when a compact revision has been committed or its rows are all gone."""
+        """Call ``callback`` when a compact revision is committed or a compaction finishes."""
         self._compaction_listeners.append(callback)
 
-    # --- writer --------------------------------------------------------------------------------
-    def open(self, session: Session, newest: bytes = b"") -> None:  # noqa: ARG002 (the contract's shape)
-        """Create the schema if absent and take the counters from the tables."""
+    # --- writer thread ----------------------------------------------------------------------------
+    def open(self, session: Session, newest: bytes = b"") -> None:  # noqa: ARG002 (required by the interface)
+        """Create the tables if they are missing, and load the writer's counters from them."""
         store.create(session)
         self._keys.reset(store.current_revision(session))
         self._compact_revision = get_meta(session, store.COMPACT_REVISION, NEVER_COMPACTED)
@@ -156,13 +157,13 @@ class EtcdMachine:
         self.auth.open(session)
 
     def execute(self, session: Session, command: Command) -> Any:
-        """Execute one command and return its response; raises RequestRefused without effect.
+        """Execute one command on the leader and return its response.
 
-        A refusal comes before rows or counters change, but for a request of more changes than a
-        revision can have. A guarded command that is no longer wanted does nothing.
+        RequestRefused is raised before any row or counter changes, except for a request with more
+        changes than one revision can hold. A command whose guard returns False does nothing.
 
-        Alarms gate here, on the leader, so that a request which any member let through while an
-        alarm was on its way is refused all the same.
+        Alarms are enforced here, on the leader, so a request is refused even if another member
+        admitted it before it had applied the alarm.
         """
         kind, request = command.kind, command.request
         if command.guard is not None and not self._is_wanted(request.ID, command.guard):
@@ -181,9 +182,11 @@ class EtcdMachine:
         return self._execute[kind](session, request)
 
     def _is_wanted(self, lease: int, guard: Callable[[], bool]) -> bool:
-        """Whether no other lease has been granted with the id of the one to expire.
+        """Return whether a lease expiry is still valid, that is, the id was not granted again
+        since.
 
-        The guard knows what is applied, so what is ahead of that is looked at before it is asked.
+        The guard sees only applied state, so the batches that are not yet applied are checked
+        first.
         """
         ahead = [changed for _, changed in tuple(self._leases_ahead)]
         for changed in (*ahead, self._lease_changes):
@@ -192,7 +195,7 @@ class EtcdMachine:
         return guard()
 
     def mark(self) -> Mark:
-        """Return the writer's counters."""
+        """Return a copy of the writer's counters, which ``restore`` can roll back to."""
         keys = self._keys
         return (
             keys.revision,
@@ -207,7 +210,7 @@ class EtcdMachine:
         )
 
     def restore(self, mark: Mark) -> None:
-        """Put the writer's counters back."""
+        """Roll the writer's counters back to a saved mark."""
         keys = self._keys
         keys.revision, self._compact_revision, self._compact_finished = mark[:3]
         del self._lease_changes[mark[3] :]
@@ -217,7 +220,7 @@ class EtcdMachine:
         keys.newest.back_to(mark[8])
 
     def note(self) -> bytes:
-        """Return the counters after this batch and what it changed; starts the next batch."""
+        """Return the serialized entry metadata for the current batch, and start the next batch."""
         keys = self._keys
         changed, self._lease_changes = self._lease_changes, []
         operations, keys.operations = keys.operations, []
@@ -249,7 +252,7 @@ class EtcdMachine:
             raise errors.NoSpace
 
     def _change_users(self, session: Session, command: Command) -> Any:
-        """Execute a command of the kinds from AUTH_ENABLE on; raises an AuthRefusal."""
+        """Execute a command that changes users, roles or tokens. Raises an AuthRefusal."""
         request = command.request
         if command.kind is Kind.TOKEN_EXPIRE:
             auth_tables.delete_tokens(session, request.hashes)
@@ -297,14 +300,14 @@ class EtcdMachine:
         return rpc_pb2.CompactionResponse(header=self._header())
 
     def _require_compacted(self, revision: int) -> None:
-        """Raise FutureRevision unless reads below ``revision`` are refused on this member."""
-        if revision > self.compact_revision:  # the committed one, not the writer's
+        """Raise FutureRevision unless a compact revision of at least ``revision`` is committed."""
+        if revision > self.compact_revision:  # the committed value, not the writer's
             raise errors.FutureRevision
 
     def _compact_hash(
         self, session: Session, found: rpc_pb2.HashKVResponse
     ) -> rpc_pb2.CompactionResponse:
-        """Remember the answer of HashKV at the compact revision that it names."""
+        """Store the HashKV result for the compact revision that the result names."""
         revision = found.hash_revision
         store.remember_compaction(session, store.COMPACTED_HASH, revision, found.hash)
         return rpc_pb2.CompactionResponse(header=self._header())
@@ -332,10 +335,11 @@ class EtcdMachine:
         return rpc_pb2.LeaseRevokeResponse(header=self._header())
 
     def _alarm(self, session: Session, request: rpc_pb2.AlarmRequest) -> rpc_pb2.AlarmResponse:
-        """Raise or clear one alarm; the answer is the one raised, even if it was, or cleared.
+        """Activate or deactivate one alarm, and return the affected alarm in the response.
 
-        A type of NONE changes nothing (etcd behaviour), nor does raising more than ``MOST_ALARMS``,
-        nor a type that nobody knows: etcd would end itself for it.
+        Activating an active alarm also returns it. Nothing changes for the type NONE (etcd
+        behaviour), for an unknown type (on which etcd exits), or if ``MAX_ALARMS`` alarms are
+        already active.
         """
         wanted, answer = (request.memberID, int(request.alarm)), Alarms()
         bindings = (request.memberID.to_bytes(8, "big"), wanted[1])
@@ -354,14 +358,14 @@ class EtcdMachine:
     def _defragment_step(
         self, session: Session, _request: rpc_pb2.DefragmentRequest
     ) -> rpc_pb2.DefragmentResponse:
-        """Make the database shorter by some pages, as far as it has free ones."""
+        """Shrink the database file by up to ``DEFRAGMENT_STEP_PAGES`` free pages."""
         list(session.execute(f"PRAGMA incremental_vacuum({STEP_PAGES})"))
-        return rpc_pb2.DefragmentResponse()  # without a header (etcd behaviour)
+        return rpc_pb2.DefragmentResponse()  # no header (etcd behaviour)
 
     def _downgrade_change(
         self, session: Session, request: rpc_pb2.DowngradeRequest
     ) -> rpc_pb2.DowngradeResponse:
-        """Begin or cancel a downgrade; to cancel none changes nothing (etcd behaviour)."""
+        """Enable or cancel a downgrade. Cancelling when there is none succeeds (etcd behaviour)."""
         target = NO_DOWNGRADE
         if request.action == rpc_pb2.DowngradeRequest.ENABLE:
             if self._downgrade != NO_DOWNGRADE:
@@ -381,13 +385,13 @@ class EtcdMachine:
     def _header(self) -> rpc_pb2.ResponseHeader:
         return rpc_pb2.ResponseHeader(revision=self._keys.revision)
 
-    # --- loop ----------------------------------------------------------------------------------
+    # --- event loop -------------------------------------------------------------------------------
     def before_apply(self, note: bytes) -> None:
-        """Raise the compact revision before rows below it can vanish from readers' sight."""
+        """Advance the compact revision before the entry's deletions become visible to readers."""
         self.compact_revision = max(self.compact_revision, decode_note(note).compact_revision)
 
-    def applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (the contract's shape)
-        """Move the committed state and tell subscribers."""
+    def applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (required by the interface)
+        """Update the committed state from an applied entry's metadata, and notify subscribers."""
         news = decode_note(note)
         self.has_schema = True
         if news.alarms is not None:
@@ -400,7 +404,9 @@ class EtcdMachine:
         if news.leases is None or news.leases:
             ahead = self._leases_ahead
             own = bool(ahead) and ahead[0][0] is note
-            # Who made the batch need not read the table, in which one lease looks like the next.
+            # The member that executed the batch has the full list. That is better than reloading
+            # the table, which cannot show that a lease was revoked and granted again with the same
+            # id.
             changed = ahead[0][1] if own else news.leases
             for tell_leases in self._lease_listeners:
                 tell_leases(changed)
@@ -408,7 +414,7 @@ class EtcdMachine:
                 ahead.popleft()
 
     def reloaded(self, session: Session) -> None:
-        """Take the committed state from the tables after start-up or snapshot install."""
+        """Reload the committed state from the tables, after startup or a snapshot installation."""
         self.has_schema = store.exists(session)
         if not self.has_schema:
             return
@@ -424,11 +430,11 @@ class EtcdMachine:
             tell_leases(None)
 
     def disks_full(self, member_ids: frozenset[int]) -> None:
-        """Show NOSPACE for these members; as leader, refuse what that alarm refuses."""
+        """Set the members whose disk is full; each gets a NOSPACE alarm that is not stored."""
         self._disk_alarms = frozenset((each, int(rpc_pb2.NOSPACE)) for each in member_ids)
 
     def quota_changed(self, quota_bytes: int) -> None:
-        """Need no word of it: every member has a quota of its own for this database."""
+        """Ignore the replicated quota: each member has its own quota setting for this database."""
 
     def _advance(self, revision: int, compact_revision: int, compact_finished: int) -> None:
         compacting = compact_revision > compact_finished or compact_finished > self.compact_finished
@@ -449,12 +455,12 @@ def _load_alarms(session: Session) -> Alarms:
 
 
 def alarm_messages(raised: Alarms) -> list[rpc_pb2.AlarmMember]:
-    """Return alarms as the API's messages, ordered by member and type."""
+    """Convert alarms to AlarmMember messages, ordered by member id and type."""
     return [rpc_pb2.AlarmMember(memberID=member, alarm=alarm) for member, alarm in sorted(raised)]  # type: ignore[arg-type]
 
 
 def downgrade_target(version: str) -> int:
-    """Return the target that ``version`` (X.Y or X.Y.Z) names; its patch level does not count.
+    """Parse a version, X.Y or X.Y.Z, into an integer downgrade target. The patch level is ignored.
 
     Raises WrongDowngradeVersion.
     """
@@ -465,5 +471,5 @@ def downgrade_target(version: str) -> int:
 
 
 def shown_version(target: int) -> str:
-    """Return the target of a downgrade as "X.Y.0", nothing if there is none."""
+    """Format a downgrade target as "X.Y.0", or as an empty string if there is none."""
     return f"{target >> _MAJOR_SHIFT}.{target & (1 << _MAJOR_SHIFT) - 1}.0" if target else ""

@@ -1,7 +1,8 @@
-"""What each request needs leave for, judged against one state of users and roles.
+"""Authorization of key-value requests against one state of users and roles.
 
-The leader's writer judges a command against the very state on which it executes the command, so
-nothing can change in between. Reads are judged by the member that answers them, before and after.
+The leader's writer authorizes a command against the same state on which it executes the command, so
+permissions cannot change in between. A read is authorized by the member that serves it, both before
+and after reading.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from dqlite_py.replica.contract import Session
 
 AttachedKeys = Callable[[int], Iterable[bytes]]
 
-# What the members do of their own accord, and logging in, which is judged by a password.
+# Internal commands of the members, and logging in, which is checked by password instead.
 _UNJUDGED = frozenset(
     (
         Kind.LEASE_EXPIRE,
@@ -29,14 +30,16 @@ _UNJUDGED = frozenset(
         Kind.TOKEN_EXPIRE,
     )
 )
-# A client's call names a caller, be it nobody; without one a member asks for its own upkeep.
+# A client's request always has a caller, even an anonymous one. Without a caller, these commands
+# are a member's own maintenance.
 _UPKEEP = frozenset((Kind.COMPACT, Kind.ALARM, Kind.DEFRAGMENT_STEP, Kind.DOWNGRADE))
 
 
 def check_command(state: AuthState, session: Session, command: Command) -> None:
-    """Raise an AuthRefusal unless the command's caller may have it executed on this state.
+    """Raise an AuthRefusal unless the command's caller has permission to execute it.
 
-    ``session`` tells the keys attached to leases. What is not known here needs the role root.
+    ``session`` is used to look up the keys attached to leases. Any command kind without a rule of
+    its own requires the root role.
     """
     kind, request, caller = command.kind, command.request, command.caller
     if kind in _UNJUDGED or (kind in _UPKEEP and caller is None):
@@ -59,7 +62,7 @@ def check_command(state: AuthState, session: Session, command: Command) -> None:
 
 
 def check_range(state: AuthState, caller: Caller | None, request: rpc_pb2.RangeRequest) -> None:
-    """Raise unless the caller may read the interval."""
+    """Raise an AuthRefusal unless the caller may read the requested key range."""
     state.require_read(caller, request.key, request.range_end)
 
 
@@ -69,10 +72,10 @@ def check_txn(
     request: rpc_pb2.TxnRequest,
     attached: AttachedKeys,
 ) -> None:
-    """Raise unless every compare and every operation of both branches is permitted.
+    """Raise an AuthRefusal unless every compare and every operation of both branches is permitted.
 
-    The branch that is not taken counts as well (etcd behaviour): otherwise its being refused or
-    not would tell what the compares found.
+    The branch that is not taken is checked too (etcd behaviour). Otherwise a refusal would leak the
+    result of the compares.
     """
     if not request.compare and not request.success and not request.failure:
         state.require_user(caller)
@@ -91,19 +94,19 @@ def check_txn(
 
 
 def check_lease_write(state: AuthState, caller: Caller | None, keys: Iterable[bytes]) -> None:
-    """Raise unless the caller may write every key attached to a lease."""
+    """Raise an AuthRefusal unless the caller may write all of ``keys``, the keys of a lease."""
     for key in keys:
         state.require_write(caller, key, b"")
 
 
 def check_lease_read(state: AuthState, caller: Caller | None, keys: Iterable[bytes]) -> None:
-    """Raise unless the caller may read every key attached to a lease."""
+    """Raise an AuthRefusal unless the caller may read all of ``keys``, the keys of a lease."""
     for key in keys:
         state.require_read(caller, key, b"")
 
 
 def nothing_attached(_lease: int) -> Iterable[bytes]:
-    """Stand for the keys of a lease where no request can have one."""
+    """Return no keys: the lease lookup for read-only requests, which cannot name a lease."""
     return ()
 
 
@@ -115,7 +118,8 @@ def _check_put(
 ) -> None:
     state.require_write(caller, request.key, b"")
     if request.lease and not state.is_root(caller):
-        # Who attaches a key to a lease could otherwise not revoke it: others' keys hang on it.
+        # Revoking a lease deletes all its keys, so using a lease needs write permission on all of
+        # them.
         check_lease_write(state, caller, attached(request.lease))
     if request.prev_kv:
         state.require_read(caller, request.key, b"")

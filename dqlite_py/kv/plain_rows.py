@@ -1,8 +1,10 @@
-"""Rows that SQLite encodes where it finds them: many come to Python as one value.
+"""Fast path that makes SQLite encode many rows as protobuf and return them as one BLOB.
 
-That takes half the time of encoding them one by one, and other threads run meanwhile. It is for
-plain rows, which nearly all are: those that are small. SQLite's operators pass all bytes on as
-they are; a CAST at the end says that they are no text.
+This takes about half the time of encoding each row in Python, and SQLite releases the GIL
+meanwhile. It handles small rows, which nearly all rows are. For a batch with any other row the
+functions return None, and the caller encodes in Python.
+
+SQLite's string operators preserve arbitrary bytes, and a final CAST marks the result as a BLOB.
 """
 
 from __future__ import annotations
@@ -18,29 +20,35 @@ from dqlite_py.kv.encoded import varint
 from dqlite_py.kv.store import MAIN_SHIFT, SUB_LIMIT, SUB_SHIFT, TOMBSTONE
 from dqlite_py.replica.contract import Session
 
-MOST_BYTES: Final = 16_000  # of key and value together, so that two bytes tell each length
+MOST_BYTES: Final = 16_000  # key and value together, so that every length fits in a two-byte varint
 
 
 def _digits(high_bit: int) -> bytes:
-    """Return two bytes for each number of 14 bits; the second has ``high_bit`` set as well."""
+    """Build a table with the two varint bytes of each 14-bit number.
+
+    ``high_bit`` is ORed into the second byte, where 0x80 means that the varint continues.
+    """
     found = bytearray(2 << 14)
     found[0::2] = bytes(range(0x80, 0x100)) * 0x80
     found[1::2] = b"".join(bytes([high | high_bit]) * 0x80 for high in range(0x80))
     return bytes(found)
 
 
-_LOW: Final = _digits(0x80)  # with more of the varint to follow
+_LOW: Final = _digits(0x80)  # for 14 bits in the middle of a varint
 _ONE_BYTE: Final = b"".join(bytes((number, 0)) for number in range(0x80))
-_LAST: Final = _ONE_BYTE + _digits(0)[len(_ONE_BYTE) :]  # as its end
+_LAST: Final = _ONE_BYTE + _digits(0)[len(_ONE_BYTE) :]  # for the last 14 bits of a varint
 
 
 def _last(number: str) -> str:
-    """Return SQL for a varint of 14 bits; parameter 1 is ``_LAST``."""
+    """Return SQL that encodes a 14-bit number as a varint. Parameter 1 is ``_FINAL_VARINTS``."""
     return f"substr(?1, {number}*2+1, 1+({number}>127))"
 
 
 def _varint(number: str, bits: int = 42) -> str:
-    """Return SQL for a varint, by default of a revision; parameter 2 is ``_LOW``."""
+    """Return SQL that encodes a number of up to ``bits`` bits as a varint.
+
+    The default suffices for a revision. Parameter 2 must be ``_CONTINUED_VARINTS``.
+    """
     before, cases = "", []
     for shift in range(0, bits, 14):
         left = f"({number}>>{shift})" if shift else number
@@ -54,9 +62,10 @@ def _varint(number: str, bits: int = 42) -> str:
 
 
 def _pair(mod_revision: str) -> str:
-    """Return SQL for a KeyValue, given that for a varint; || costs less than a function's call.
+    """Return SQL that encodes a row as a KeyValue; ``mod_revision`` is SQL for that field's varint.
 
-    For most rows the value comes last, because what is joined to it copies it.
+    It uses ``||``, which is cheaper than a function call. For most rows the value is concatenated
+    last, because every later concatenation would copy it.
     """
     size = "length(row.value)"
     head = (
@@ -74,8 +83,8 @@ def _pair(mod_revision: str) -> str:
 
 _IS_PLAIN = """length(row.key)+length(row.value)<=?3 AND row.lease>=0 AND row.version>0
     AND row.create_revision>0"""
-# The LIMIT keeps SQLite from putting the inner expression into the outer query, where it would be
-# computed several times.
+# The LIMIT keeps SQLite from flattening the subquery, which would evaluate its expression several
+# times.
 _ENCODE = """SELECT COUNT(*), MAX(key), COUNT(pair)=COUNT(*),
     CAST(group_concat(x'12'||{size}||pair, '') AS BLOB)
     FROM (SELECT row.key AS key, CASE WHEN {is_plain} THEN {pair} END AS pair
@@ -92,19 +101,20 @@ _ENCODES = {
 
 
 class Encoded(NamedTuple):
-    """Some rows as fields of a RangeResponse."""
+    """A run of keys, serialized as the ``kvs`` fields of a RangeResponse."""
 
     keys: int
-    last: bytes  # of these keys
+    last: bytes
     fields: bytes
 
 
 def encode(
     session: Session, key: bytes, range_end: bytes, bound: int, *, limit: int, most_bytes: int
 ) -> Encoded | None:
-    """Return what ``store.select`` finds in an interval, encoded; None if a row is not plain.
+    """Return the live keys of a range, as ``store.select_range`` finds them, encoded by SQLite.
 
-    Nor is one with more than ``most_bytes`` of key and value; it is not read then.
+    Returns None if any row cannot be encoded in bulk. That includes a row whose key and value
+    exceed ``max_bytes``; such a value is not read.
     """
     interval, bindings = store.between(key, range_end)
     ((keys, last, are_plain, fields),) = session.execute(
@@ -115,13 +125,14 @@ def encode(
     return Encoded(keys, last, fields) if are_plain else None
 
 
-# --- changes as HashKV sums them up ---------------------------------------------------------------
-_BLOCK: Final = 1 << 14  # revisions that differ in one digit of a varint only; the others are bound
+# --- rows for HashKV ------------------------------------------------------------------------------
+# Revisions in one block differ only in their low 14 bits; the high bits are bound as parameters.
+_BLOCK: Final = 1 << 14
 
 
 @cache
 def _two_bytes() -> bytes:
-    """Return each number of 16 bits, the higher byte first."""
+    """Build a table with the big-endian bytes of each 16-bit number."""
     found = bytearray(2 << 16)
     found[0::2] = b"".join(bytes((high,)) * 0x100 for high in range(0x100))
     found[1::2] = bytes(range(0x100)) * 0x100
@@ -129,7 +140,7 @@ def _two_bytes() -> bytes:
 
 
 def _two(number: str) -> str:
-    """Return SQL for the last two bytes of a number; parameter 4 is ``_two_bytes``."""
+    """Return SQL for the low two bytes of a number. Parameter 4 is ``_uint16_table()``."""
     return f"substr(?4, ({number}&65535)*2+1, 2)"
 
 
@@ -137,25 +148,25 @@ _MAIN = f"(row.id>>{MAIN_SHIFT})"
 _SUB = f"(row.id>>{SUB_SHIFT}&{SUB_LIMIT - 1})"
 _REVISION = f"?5||{_two(_MAIN)}||x'5f000000000000'||{_two(_SUB)}"
 _MOD_REVISION = f"substr(?6, ({_MAIN}&{_BLOCK - 1})*2+1, 1+({_MAIN}>127))||?7"
-# Rows are found in the order of their ids. A subquery would copy each once more, which takes a
-# quarter of the time; therefore whether all are plain is asked apart.
+# Rows are scanned in id order. A subquery would copy each row again, which costs a quarter of the
+# time, so a separate aggregate checks whether all rows can be encoded.
 _CHANGES = f"""SELECT COUNT(*), MIN(CASE WHEN {_SUB}>65535 THEN 0
     WHEN id&{TOMBSTONE} THEN length(row.key)<=?3 ELSE {_IS_PLAIN} END),
     CAST(group_concat(CASE
     WHEN ?10!='' AND (id&{TOMBSTONE} OR id IN (SELECT value FROM json_each(?10))) THEN ''
     WHEN id&{TOMBSTONE} THEN {_REVISION}||x'740a'||{_last("length(row.key)")}||row.key
     WHEN {_IS_PLAIN} THEN {_REVISION}||{_pair(_MOD_REVISION)} END, '') AS BLOB)
-    FROM revisions AS row WHERE id>=?8 AND id<?9"""  # noqa: S608 - of constants
+    FROM revisions AS row WHERE id>=?8 AND id<?9"""  # noqa: S608 (built from constants)
 
 _NEXT = "SELECT id FROM revisions WHERE id>=? AND id<? ORDER BY id LIMIT 1 OFFSET ?"
 
 
 class Changes(NamedTuple):
-    """Some rows of the history, encoded."""
+    """Consecutive history rows, encoded either for HashKV or as watch events."""
 
     rows: int
     data: bytes
-    next_id: int  # where to go on
+    next_id: int  # the row id at which the next read starts
 
 
 def changes(
@@ -167,19 +178,18 @@ def changes(
     most_bytes: int,
     superseded: Sequence[int] | None = None,
 ) -> Changes | None:
-    """Return the next rows as etcd stores them: of each the packed revision, and the KeyValue.
+    """Return the next rows in etcd's storage encoding: the packed revision, then the KeyValue.
 
-    Perhaps there are none. The answer is None if one is not plain.
-
-    ``most_bytes`` is as in ``encode``. With ``superseded``, ids in order, these are counted but
-    left out, and so are tombstones.
+    The result may have no rows. It is None if any row cannot be encoded in bulk; ``max_bytes`` is
+    as in ``encode_range``. If ``superseded``, a sorted list of row ids, is given, those rows and
+    all tombstones are counted but not encoded.
     """
     block = first_id // (_BLOCK << MAIN_SHIFT)
     block_end = min(end_id, (block + 1) * (_BLOCK << MAIN_SHIFT))
     left_out = ""
     if superseded is not None:
         at = bisect_left(superseded, first_id)
-        left_out = json.dumps(superseded[at : at + limit])  # among so many rows are no more
+        left_out = json.dumps(superseded[at : at + limit])  # no more can be among ``limit`` rows
     behind = store.first(session, _NEXT, (first_id, block_end, limit))
     next_id = behind[0] if behind else block_end
     shared = _LAST, _LOW, min(most_bytes, MOST_BYTES), _two_bytes()
@@ -187,13 +197,13 @@ def changes(
     digits, high_varint = (_LOW, varint(block)) if block else (_LAST, b"")
     bindings = (*shared, high_bytes, digits, high_varint, first_id, next_id, left_out)
     ((rows, are_plain, data),) = session.execute(_CHANGES, bindings)
-    if not rows:  # no revision of this block is there: compaction leaves long gaps
+    if not rows:  # the block is empty: compaction leaves long gaps in the ids
         found = store.first(session, _NEXT, (block_end, end_id, 0))
         return Changes(0, b"", found[0] if found else end_id)
     return Changes(rows, data, next_id) if are_plain else None
 
 
-# --- changes as watchers are told them ------------------------------------------------------------
+# --- watch events ---------------------------------------------------------------------------------
 _SHORT_KEY = "length(row.key)<=?3"
 _EVENTS = """SELECT COUNT(*), MAX(id), COUNT(pair)=COUNT(*),
     CAST(group_concat(x'5a'||{event}||{kind}||{size}||pair, '') AS BLOB)
@@ -228,7 +238,10 @@ def events(
     *,
     limit: int,
 ) -> Changes | None:
-    """Return the next changes of an interval as fields of a WatchResponse, if all are plain."""
+    """Return the next changes in a key range, encoded as the ``events`` fields of a WatchResponse.
+
+    Returns None if any row cannot be encoded in bulk.
+    """
     condition, bindings = store.between(*interval)
     ((rows, last_id, are_plain, data),) = session.execute(
         _OF_INTERVAL[condition],

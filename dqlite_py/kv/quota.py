@@ -1,4 +1,9 @@
-"""The storage quota."""
+"""The storage quota of the key-value store, and the estimated cost of each request.
+
+This follows etcd 3.6. The member that receives a request compares the size of its own database,
+including free pages, with its own quota. If the quota is exceeded it raises the NOSPACE alarm,
+which makes all members refuse growing writes until an operator clears it.
+"""
 
 from __future__ import annotations
 
@@ -15,26 +20,27 @@ from dqlite_py.replica.contract import ReplicaPort
 logger = logging.getLogger(__name__)
 
 PUT_OVERHEAD_BYTES = 256
-GRANTED_PART = 1024  # of the room left: how large a part requests may fill before the next look
+GRANTED_PART = 1024  # requests may use 1/1024 of the free quota before the size is checked again
 LEASE_BYTES = 64
 
 
 class Quota:
-    """Judges whether a request fits; ``limit_bytes`` below zero means that everything does."""
+    """Checks requests against the database size limit. A negative limit disables the check."""
 
     def __init__(self, replica: ReplicaPort, machine: EtcdMachine, limit_bytes: int) -> None:
         self._replica = replica
         self._machine = machine
         self._limit_bytes = limit_bytes
-        self._granted_bytes = 0  # what still fits without another look at the database
+        # Bytes that may be admitted without checking the database size again.
+        self._granted_bytes = 0
         self._raising = False
 
     def fits(self, cost_bytes: int) -> bool:
-        """Tell whether a request of this cost may be executed; one that costs nothing always may.
+        """Return whether a request of this cost fits in the quota. A cost of 0 always fits.
 
-        Requests that were let through and wait do not count, so what is under way may exceed the
-        quota a little (etcd behaviour); so may what others write between two looks, see
-        ``GRANTED_PART``.
+        Requests that were admitted but are not yet applied do not count, so the quota can be
+        exceeded slightly (etcd behaviour). Writes through other members between two checks of the
+        size can also exceed it; see ``ALLOWANCE_DIVISOR``.
         """
         if cost_bytes <= self._granted_bytes:
             self._granted_bytes -= cost_bytes
@@ -46,7 +52,7 @@ class Quota:
         return cost_bytes < room_bytes
 
     async def refuse(self) -> NoReturn:
-        """Raise this member's NOSPACE alarm, unless it is or is being raised; raise NoSpace."""
+        """Activate this member's NOSPACE alarm if that is not done yet, then raise NoSpace."""
         own = (self._replica.member_id, int(rpc_pb2.NOSPACE))
         if own not in self._machine.alarms and not self._raising:
             self._raising = True
@@ -65,19 +71,22 @@ class Quota:
         try:
             await self._replica.write(Command(Kind.ALARM, alarm))
         except errors.DqliteError as failure:
-            # The request is refused all the same, and the next one tries again.
+            # The request is refused anyway, and the next request retries the alarm.
             logger.warning("the alarm NOSPACE could not be raised", extra={"reason": str(failure)})
         else:
             logger.warning("alarm NOSPACE", extra={"quota_bytes": self._limit_bytes})
 
 
 def put_cost_bytes(request: rpc_pb2.PutRequest) -> int:
-    """Return by how much a put is reckoned to grow the database."""
+    """Estimate by how many bytes a put grows the database."""
     return PUT_OVERHEAD_BYTES + len(request.key) + len(request.value)
 
 
 def txn_cost_bytes(request: rpc_pb2.TxnRequest) -> int:
-    """Return the cost of the dearer branch, nested transactions included; without puts it is 0."""
+    """Estimate by how many bytes a transaction grows the database.
+
+    This is the cost of the puts in the more expensive branch, including nested transactions.
+    """
     return max(_cost_bytes(request.success), _cost_bytes(request.failure))
 
 

@@ -1,8 +1,9 @@
-"""Range: one interval of keys at one revision, with etcd's filters, order and limit.
+"""Execution of Range requests: a key range at one revision, with etcd's filters, order and limit.
 
-A large answer leaves in pieces, so that this side never holds all of it. All are of one revision,
-fixed with the first; each is a read of its own, so that a slow client does not hold up checkpoints,
-nor compaction for long. Once that deletes rows of the revision the answer ends with Compacted.
+A large response is read in chunks, so the server never holds all of it. All chunks are at the same
+revision, which the first one fixes. Each chunk is a separate read transaction, so a slow client
+does not block checkpoints, and delays compaction only briefly. If compaction deletes rows of that
+revision, the response ends with Compacted.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ from dqlite_py.kv.store import Row, View, key_value
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import Session
 
-CHUNK_BYTES = 1024 * 1024  # a piece ends with the row that passes this
+CHUNK_BYTES = 1024 * 1024  # a chunk ends with the row that exceeds this size
 CHUNK_ROWS = 5000
-FEW_TOGETHER = 16  # rows that are read in one go, which is in vain unless all are plain
+FEW_TOGETHER = 16  # rows per bulk query, which is wasted if any one row cannot be encoded
 MANY_TOGETHER = 512
-HELD_BYTES = 4 * 1024 * 1024  # of an answer; a longer one is read as the client takes it
-FEWER = 8  # times, once that was in vain
-TIMES_USUAL = 4  # as large as those before it a row may be among them
-FIRST_ROWS = 64  # of a list, which tell how long it may be
-KEYS_APART = 16  # looked for at once
-MEASURED_ROWS = 12_000  # in one read; the more, the more of them share their pages
+HELD_BYTES = 4 * 1024 * 1024  # a larger response is read as the client consumes it
+FEWER = 8  # divides the batch size after a bulk query has failed
+TIMES_USUAL = 4  # a row in a batch may be this many times the usual size
+FIRST_ROWS = 64  # rows read first, to estimate the size of the response
+KEYS_APART = 16
+MEASURED_ROWS = 12_000  # more rows per read means that more of them share a page
 
 _Request = rpc_pb2.RangeRequest
-_LIMIT_MAX = (1 << 63) - 2  # one more is the largest number that SQLite knows
+_LIMIT_MAX = (1 << 63) - 2  # the limit plus one must fit in an SQLite integer
 
 _SORT_KEYS: dict[int, Callable[[Row], Any]] = {
     _Request.KEY: lambda row: row.key,
@@ -44,20 +45,21 @@ _SORT_KEYS: dict[int, Callable[[Row], Any]] = {
 
 
 def execute(request: rpc_pb2.RangeRequest, view: View) -> rpc_pb2.RangeResponse:
-    """Answer a valid ``request`` from ``view``; only the header's revision is set.
+    """Execute a valid range request on ``view``. In the header only the revision is set.
 
-    Raises FutureRevision or Compacted for a revision that can not be read. ``count`` counts the
-    interval before filters and limit (etcd behaviour).
+    Raises FutureRevision or Compacted if the requested revision cannot be read. The response's
+    ``count`` is the number of keys in the range before filters and the limit apply (etcd
+    behaviour).
     """
     if not (request.range_end or request.revision or request.count_only or request.keys_only) and (
         not _is_filtered(request)
-    ):  # as nearly all that ask for one key; the way of the others takes twice as long
+    ):  # a plain read of one key, the common case; the general code takes twice as long
         response = rpc_pb2.RangeResponse()
         response.header.revision = view.revision
         row = store.find(view.session, request.key, view.bound, with_value=True)
         if row is not None:
             response.count = 1
-            response.kvs.add(  # where it belongs, not copied there
+            response.kvs.add(  # built in place, to avoid a copy
                 key=row.key,
                 create_revision=row.create_revision,
                 mod_revision=row.id >> store.MAIN_SHIFT,
@@ -72,7 +74,7 @@ def execute(request: rpc_pb2.RangeRequest, view: View) -> rpc_pb2.RangeResponse:
 
 
 def _answer(request: rpc_pb2.RangeRequest, view: View) -> tuple[rpc_pb2.RangeResponse, list[Row]]:
-    """Return the answer without its keys, and these."""
+    """Return the response without its keys, and the rows that belong in it."""
     session, bound = view.session, _bound(request, view)
     response = rpc_pb2.RangeResponse()
     response.header.revision = view.revision
@@ -96,11 +98,11 @@ def _answer(request: rpc_pb2.RangeRequest, view: View) -> tuple[rpc_pb2.RangeRes
 def execute_large(
     request: rpc_pb2.RangeRequest, view: View, counts: Counts, most_bytes: int = sys.maxsize
 ) -> rpc_pb2.RangeResponse | EncodedRange | Place:
-    """Answer as ``execute`` does, encoded if it is large.
+    """Execute a range request like ``execute_range``, but serialize a large response into chunks.
 
-    Of more than ``most_bytes`` only the place where it begins is returned, unless its order or a
-    filter needs all rows. ``counts`` remembers how many keys a list holds for those who read it in
-    pages.
+    If the response would exceed ``max_bytes``, only a cursor to its start is returned, unless
+    sorting or filtering needs all rows in memory anyway. ``counts`` caches the key counts of
+    paginated lists.
     """
     if not _is_plain(request):
         response, rows = _answer(request, view)
@@ -131,7 +133,7 @@ def execute_large(
 def _seems_longer(
     request: rpc_pb2.RangeRequest, first: _Read, view: View, bound: int, most_bytes: int
 ) -> bool:
-    """Guess by the first rows whether all have more bytes: to read so many would be in vain."""
+    """Estimate from the first rows whether the response would exceed ``max_bytes``."""
     fitting = most_bytes * first.sent // first.rows.size_bytes
     keys = fitting + fitting // 4 + 1
     return store.has_as_many(view.session, request.key, request.range_end, bound, keys)
@@ -139,7 +141,7 @@ def _seems_longer(
 
 def _encoder(rows: list[Row]) -> Encoder:
     encoder = Encoder()
-    rows.reverse()  # what is encoded leaves the memory
+    rows.reverse()  # pop from the end, so that each row is freed once it is encoded
     while rows:
         encoder.add(rows.pop())
     encoder.finish()
@@ -162,9 +164,10 @@ def check_revision(view: View, revision: int) -> None:
 
 
 def _check_rows(view: View, revision: int) -> None:
-    """Raise Compacted unless ``view`` has all rows of ``revision``, at which a list has begun.
+    """Raise Compacted if compaction has started to delete rows that ``revision`` needs.
 
-    Whoever begins one is refused sooner, when a later revision has been compacted.
+    This check is for a response in progress. A new request is refused earlier, as soon as a later
+    compact revision is committed.
     """
     if store.get_meta(view.session, store.COMPACT_STARTED, store.NEVER_COMPACTED) > revision:
         raise errors.Compacted
@@ -173,10 +176,10 @@ def _check_rows(view: View, revision: int) -> None:
 def _fetch(
     request: rpc_pb2.RangeRequest, session: Session, bound: int
 ) -> tuple[list[Row], int | None]:
-    """Return the filtered rows, and the interval's size if fetching has shown it."""
+    """Return the rows that pass the filters, and the range's key count if all rows were read."""
     filtered = _is_filtered(request)
-    # etcd behaviour: the limit is applied in key order unless an order or a filter is given, even
-    # when another sort target reorders what is left. One more row shows whether there is more.
+    # etcd behaviour: without a sort order or a filter, the limit is applied in key order, even if a
+    # sort target then reorders the result. One extra row shows whether there are more.
     everything = request.limit <= 0 or filtered or request.sort_order != _Request.NONE
     limit = -1 if everything else min(request.limit, _LIMIT_MAX) + 1
     with_value = not request.keys_only or request.sort_target == _Request.VALUE
@@ -201,7 +204,7 @@ def _is_filtered(request: rpc_pb2.RangeRequest) -> bool:
 
 
 def _is_plain(request: rpc_pb2.RangeRequest) -> bool:
-    """Tell whether the answer has the rows as they are read, up to a limit."""
+    """Return whether the response lists rows in ascending key order without any filter."""
     in_order = request.sort_target == _Request.KEY and request.sort_order != _Request.DESCEND
     return in_order and not _is_filtered(request)
 
@@ -222,35 +225,38 @@ def _sorted(request: rpc_pb2.RangeRequest, rows: list[Row]) -> list[Row]:
     return sorted(rows, key=_SORT_KEYS[request.sort_target], reverse=descending)
 
 
-# --- in pieces ------------------------------------------------------------------------------------
+# --- reading in chunks ----------------------------------------------------------------------------
 class Place(NamedTuple):
-    """How far a stream has come."""
+    """The position of a range response that is read in several transactions."""
 
-    start: bytes  # the first key that is still to be sent
+    start: bytes  # the first key that has not been read yet
     sent: int = 0
-    revision: int = 0  # of the rows, 0 until it is fixed
-    header_revision: int = 0  # the store's when the stream began
+    revision: int = 0  # the revision being read; 0 until the first read fixes it
+    header_revision: int = 0  # the store's revision when the response started
 
 
 class Piece(NamedTuple):
-    """Part of an answer, and where to go on; None after the last."""
+    """One message of a RangeStream, and the cursor for the next (None after the last message)."""
 
     response: EncodedRange
     then: Place | None
 
 
 class _Read(NamedTuple):
-    """What one read found: rows, the last key and how many were sent with it."""
+    """The result of one scan: the encoded rows, the last key, and the total of keys sent so far."""
 
     rows: Encoder
     last: bytes
     sent: int
-    more: bool  # beyond the request's limit
-    then: Place | None  # where to go on, if the read ended before the rows
+    more: bool  # the range has keys beyond the request's limit
+    then: Place | None  # set if the scan stopped at a size limit before the end
 
 
 def check_streamed(request: rpc_pb2.RangeRequest) -> None:
-    """Raise what a range raises, and StreamedOrder or StreamedFilter as etcd 3.7 does."""
+    """Validate a RangeStream request.
+
+    Besides the errors of a Range, this raises StreamedOrder or StreamedFilter, as etcd 3.7 does.
+    """
     validation.check_range(request)
     if request.sort_order == _Request.DESCEND or (
         request.sort_order != _Request.NONE and request.sort_target != _Request.KEY
@@ -261,12 +267,12 @@ def check_streamed(request: rpc_pb2.RangeRequest) -> None:
 
 
 def piece(request: rpc_pb2.RangeRequest, place: Place, view: View, counts: Counts) -> Piece:
-    """Return the next piece; only the last has the header, ``count`` and ``more``.
+    """Read the next message of a RangeStream. Only the last has the header, ``count`` and ``more``.
 
-    Put together they are the answer to the same Range (etcd behaviour). Raises FutureRevision or
-    Compacted.
+    Merged together, the messages equal the response to the same Range (etcd behaviour). Raises
+    FutureRevision or Compacted.
     """
-    if not _is_plain(request):  # another order needs all rows
+    if not _is_plain(request):  # sorting needs all rows at once
         whole, ordered = _answer(request, view)
         encoder = _encoder(ordered)
         encoder.response.MergeFrom(whole)
@@ -291,29 +297,29 @@ def piece(request: rpc_pb2.RangeRequest, place: Place, view: View, counts: Count
         key, range_end = request.key, request.range_end
         response.count = counts.count(view, key, range_end, store.bound(revision))
         response.more = found is not None
-    else:  # all of it was sent
+    else:  # every key of the range was sent
         response.count = found.sent
     return Piece(EncodedRange(response, rows.pieces), None)
 
 
 class Rows(NamedTuple):
-    """Some rows of an answer, all encoded, and where to go on."""
+    """A run of fully encoded rows of a range response, and the cursor for the next run."""
 
     pieces: InPieces
-    sent: int  # keys of the whole answer, up to these
+    sent: int  # total for the response, including these rows
     then: Place | None
 
 
 def next_rows(request: rpc_pb2.RangeRequest, place: Place, view: View) -> Rows:
-    """Return the next rows of an answer that has begun."""
+    """Read and encode the next rows of a range response that has already started."""
     _check_rows(view, place.revision)
-    # An interval that was chosen for a piece's usual number of rows should not leave one or two.
+    # The limits have headroom, so that a part that was sized for one chunk fits in one read.
     found = _read_on(request, place, view, 2 * CHUNK_ROWS, CHUNK_BYTES + CHUNK_BYTES // 4)
     return Rows(found.rows.all_pieces(), found.sent, found.then)
 
 
 def keys_apart(request: rpc_pb2.RangeRequest, place: Place, apart: int, view: View) -> list[bytes]:
-    """Return some keys behind a place, each so many changes behind the last."""
+    """Return keys that split the rest of a range into parts of ``stride`` history rows each."""
     found, start = list[bytes](), place.start
     while len(found) < KEYS_APART:
         behind = store.key_behind(view.session, start, request.range_end, apart)
@@ -327,9 +333,9 @@ def keys_apart(request: rpc_pb2.RangeRequest, place: Place, apart: int, view: Vi
 def count(
     request: rpc_pb2.RangeRequest, revision: int, end: Measured, view: View, counts: Counts
 ) -> int:
-    """Return how many keys the interval of a page has at ``revision``; the page ends at ``end``.
+    """Return the key count of a paginated range at ``revision``, and cache it for the next page.
 
-    ``counts`` knows the next page's then. Raises Compacted.
+    ``end`` is the measurement of the current page. Raises Compacted.
     """
     _check_rows(view, revision)
     bound = store.bound(revision)
@@ -341,7 +347,7 @@ def count(
 def _read_on(
     request: rpc_pb2.RangeRequest, place: Place, view: View, most_rows: int, most_bytes: int
 ) -> _Read:
-    """Read from a place on, to the end or until a row passes one of the bounds."""
+    """Read and encode rows from ``cursor`` until the range ends or a limit is reached."""
     limit = min(request.limit, _LIMIT_MAX) if request.limit > 0 else _LIMIT_MAX
     end = min(limit, place.sent + most_rows)
     rows, last, sent, with_value = Encoder(), b"", place.sent, not request.keys_only
@@ -369,7 +375,10 @@ def _read_on(
 def _take_plain(
     range_end: bytes, place: Place, view: View, end: int, most_bytes: int, rows: Encoder
 ) -> tuple[bytes, int]:
-    """Add the next rows while they are plain; return the last key, and how many are sent then."""
+    """Add rows to the encoder through SQLite's bulk encoding, for as long as they qualify for it.
+
+    Returns the last key added and the total of keys sent so far.
+    """
     last, sent, wanted, start = b"", place.sent, FEW_TOGETHER, place.start
     together, bound = MANY_TOGETHER, store.bound(place.revision)
     while sent < end and wanted >= min(FEW_TOGETHER, end - sent):
@@ -379,7 +388,8 @@ def _take_plain(
         found = plain_rows.encode(
             view.session, start, range_end, bound, limit=wanted, most_bytes=row_bytes
         )
-        if found is None and wanted > FEW_TOGETHER:  # one among them is not, or too large
+        # Some row is too large or unusual: retry with fewer.
+        if found is None and wanted > FEW_TOGETHER:
             together = wanted = max(FEW_TOGETHER, wanted // FEWER)
             continue
         if found is None or not found.keys:
@@ -396,25 +406,25 @@ def _take_plain(
 
 
 class Measured(NamedTuple):
-    """The encoded size of some rows that are still to be read, and where to go on measuring."""
+    """The encoded size of a run of rows of a range response, and the cursor for the next run."""
 
     size_bytes: int
-    sent: int  # keys of the whole answer, up to these
-    last: bytes  # of these keys
+    sent: int  # total for the response, including these rows
+    last: bytes
     then: Place | None
 
 
 def measure_again(
     request: rpc_pb2.RangeRequest, place: Place, view: View, sizes: Sizes
 ) -> Measured | None:
-    """Measure the whole of an answer by an earlier one, if that tells. Raises Compacted."""
+    """Derive a response's size from a cached one; None on a cache miss. Raises Compacted."""
     _check_rows(view, place.revision)
     found = sizes.find(view, request, place.revision) if request.limit <= 0 else None
     return None if found is None else Measured(found[1], found[0], b"", None)
 
 
 def measure(request: rpc_pb2.RangeRequest, place: Place, view: View) -> Measured:
-    """Measure the next rows of an answer that has begun. Raises Compacted."""
+    """Measure the encoded size of the next rows of a range response. Raises Compacted."""
     _check_rows(view, place.revision)
     left = request.limit - place.sent if request.limit > 0 else MEASURED_ROWS
     limit = min(left, MEASURED_ROWS)

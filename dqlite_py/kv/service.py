@@ -1,4 +1,4 @@
-"""The KV service, and the parts of Maintenance that concern keys, as coroutines over messages."""
+"""etcd's KV service and the key-related Maintenance calls, independent of the transport."""
 
 from __future__ import annotations
 
@@ -38,11 +38,12 @@ _INLINE_OPS = 16  # point reads that may run on the event loop together
 
 
 class KvService:
-    """Validates requests, sends writes to the leader and reads at the committed revision.
+    """Serves etcd's KV calls: validates requests, sends writes to the leader, and reads locally.
 
-    Every method raises the errors of the request (``RequestRefused``), and ``OutcomeUnknown`` when
-    a write may or may not have happened; nothing is ever retried. Of the header only the revision
-    is set. ``caller`` is whose request it is: an AuthRefusal is raised for what he may not do.
+    Every method raises ``RequestRefused`` for a request that had no effect, and ``OutcomeUnknown``
+    for a write that may or may not have happened. Nothing is retried. In response headers only the
+    revision is set. ``caller`` is the authenticated user; a request that the user is not permitted
+    to make raises an AuthRefusal.
     """
 
     def __init__(
@@ -70,16 +71,16 @@ class KvService:
 
     @property
     def revision(self) -> int:
-        """The committed revision here."""
+        """The committed revision on this member."""
         return self._machine.revision
 
     def range(
         self, request: rpc_pb2.RangeRequest, caller: Caller | None = None
     ) -> Awaitable[rpc_pb2.RangeResponse]:
-        """Return keys of an interval: linearizable, or local state if ``serializable``."""
+        """Read a key or a key range. The read is linearizable unless ``serializable`` is set."""
         self.range_requests += 1
         validation.check_range(request)
-        # A member without a schema has not heard from any leader yet and has nothing to serve.
+        # A member without tables has not heard from a leader yet, so it cannot serve a local read.
         machine = self._machine
         local = request.serializable and machine.has_schema
         passed = None if local else self._replica.barrier()
@@ -103,7 +104,9 @@ class KvService:
         asker: object | None,
         passed: Answer[None],
     ) -> None:
-        """A linearizable read may begin."""
+        """Queue a linearizable point read once its read barrier has completed, or pass on the
+        error.
+        """
         error = passed.exception()
         if error is None:
             self._points.read(query, answer, asker)
@@ -129,9 +132,10 @@ class KvService:
     async def interval(
         self, request: rpc_pb2.RangeRequest, caller: Caller | None = None, *, flowing: bool = False
     ) -> rpc_pb2.RangeResponse | EncodedRange:
-        """Return what ``range`` does, for clients: a large answer comes encoded.
+        """Read a key range like ``range``, but return a large response already serialized.
 
-        With ``flowing`` it may be a LongRange, most of which is read only as it is taken.
+        With ``allow_lazy`` the result may be a LazyRangeResponse, which reads its keys only as the
+        client consumes them.
         """
         self.range_requests += 1
         validation.check_range(request)
@@ -147,7 +151,8 @@ class KvService:
         except errors.Compacted:
             if request.revision > 0:
                 raise
-        # The latest state has become history, and that is gone: read a newer one as a whole.
+        # The revision was compacted during the measurement. Read the latest state in one
+        # transaction.
         found = await self._read_interval(answer, request, caller)
         assert not isinstance(found, ranges.Place)
         return found
@@ -170,9 +175,10 @@ class KvService:
         caller: Caller | None,
         tell: Callable[[EncodedRange], Awaitable[None]],
     ) -> None:
-        """Tell the answer to a range in pieces of one revision, the next when one is taken.
+        """Serve a RangeStream call: pass the response to ``send`` in chunks, all at one revision.
 
-        Raises StreamedOrder, StreamedFilter, and Compacted in the middle too.
+        The next chunk is read when ``send`` returns. Raises StreamedOrder or StreamedFilter, and
+        may raise Compacted in the middle of the stream.
         """
         ranges.check_streamed(request)
         if not (request.serializable and self._machine.has_schema):
@@ -182,7 +188,10 @@ class KvService:
     def put(
         self, request: rpc_pb2.PutRequest, caller: Caller | None = None
     ) -> Awaitable[rpc_pb2.PutResponse]:
-        """Put one key; durable on a quorum when answered. Raises NoSpace beyond the quota."""
+        """Put one key. The response means that the write is durable on a quorum.
+
+        Raises NoSpace if the quota is exceeded.
+        """
         if not self._quota.fits(put_cost_bytes(request)):
             return self._quota.refuse()
         validation.check_put(request)
@@ -191,16 +200,16 @@ class KvService:
     def delete_range(
         self, request: rpc_pb2.DeleteRangeRequest, caller: Caller | None = None
     ) -> Awaitable[rpc_pb2.DeleteRangeResponse]:
-        """Delete an interval; durable on a quorum when answered."""
+        """Delete a key range. The response means that the write is durable on a quorum."""
         validation.check_delete_range(request)
         return self._write(Kind.DELETE_RANGE, request, caller)
 
     def txn(
         self, request: rpc_pb2.TxnRequest, caller: Caller | None = None
     ) -> Awaitable[rpc_pb2.TxnResponse]:
-        """Run a transaction; one of ranges only is a read and does not pass through the log.
+        """Run a transaction. One that contains only reads does not go through the Raft log.
 
-        Raises NoSpace beyond the quota, unless it has no put.
+        Raises NoSpace if the quota is exceeded and the transaction contains a put.
         """
         update = as_update(request)
         cost_bytes = txn_cost_bytes(request) if update is None else put_cost_bytes(update[1])
@@ -229,10 +238,10 @@ class KvService:
     async def compact(
         self, request: rpc_pb2.CompactionRequest, caller: Caller | None = None
     ) -> rpc_pb2.CompactionResponse:
-        """Make history below a revision unreadable.
+        """Compact the history, which makes revisions below the requested one unreadable.
 
-        With ``physical`` the answer waits until the rows have been deleted and that is applied
-        here; the deletion itself goes on even if the caller leaves.
+        With ``physical`` set, the response waits until this member has applied the deletion of the
+        rows. The deletion continues even if the caller disconnects.
         """
         response: rpc_pb2.CompactionResponse = await self._write(Kind.COMPACT, request, caller)
         if request.physical:
@@ -240,9 +249,11 @@ class KvService:
         return response
 
     async def hash_kv(self, request: rpc_pb2.HashKVRequest) -> rpc_pb2.HashKVResponse:
-        """Return the checksum of this member's history up to a revision (0: all of it).
+        """Return the checksum of this member's key history up to a revision (0 for the current
+        one).
 
-        Of the last compact revisions it is what it was before the compaction (etcd behaviour).
+        For a recent compact revision it is the checksum from before that compaction (etcd
+        behaviour).
         """
         before = await hash_before(self._reader, request.revision) if request.revision > 0 else None
         return before or await hash_kv(self._reader, request.revision)
@@ -250,7 +261,7 @@ class KvService:
     async def alarm(
         self, request: rpc_pb2.AlarmRequest, caller: Caller | None = None
     ) -> rpc_pb2.AlarmResponse:
-        """List, raise or clear alarms. ``NONE`` lists every type."""
+        """List, activate or deactivate alarms. Listing with the type ``NONE`` returns all types."""
         if request.action != rpc_pb2.AlarmRequest.GET:
             changed: rpc_pb2.AlarmResponse = await self._write(Kind.ALARM, request, caller)
             return changed
@@ -282,11 +293,11 @@ class KvService:
         before = book.state if book.is_off else await book.known()
         if before.enabled:
             permit(before)
-        # On the event loop nothing can wait for a client that leaves its answers untaken.
+        # Backpressure cannot be applied on the event loop, so a slow client's reads go to a thread.
         inline = inline and not is_behind(ASKER.get())
         answer = await self._reader.read(query, inline=inline)
         if not (book.is_off and before is book.state):
-            # What was read may be newer than what was permitted.
+            # Permissions may have changed during the read, so authorize again.
             after = await book.known()
             if after.enabled and after is not before:
                 if after.revision != before.revision:
@@ -318,7 +329,7 @@ def _is_small(request: rpc_pb2.TxnRequest) -> bool:
 
 
 class AuthCommands:
-    """Sends the commands that change users, roles and tokens."""
+    """Submits the commands that change users, roles and tokens to the leader."""
 
     def __init__(self, replica: ReplicaPort, machine: EtcdMachine) -> None:
         self._replica = replica
@@ -330,15 +341,21 @@ class AuthCommands:
         return self._machine.revision
 
     def change(self, request: Any, caller: Caller | None) -> Awaitable[Any]:
-        """Change users or roles; durable on a quorum when answered. Raises an AuthRefusal."""
+        """Submit a change of users or roles. The response means that it is durable on a quorum.
+
+        Raises an AuthRefusal.
+        """
         kind = KINDS[type(request)]
         return self._replica.write(Command(kind, request, caller=caller))
 
     async def store(self, caller: Caller, sha256: bytes) -> None:
-        """Store a token of the caller; raises AuthNotEnabled or AuthOldRevision."""
+        """Store the SHA-256 hash of a new token. Raises AuthNotEnabled or AuthOldRevision."""
         request = log_in_request(caller.name, sha256)
         await self._replica.write(Command(Kind.AUTHENTICATE, request, caller=caller))
 
     async def expire(self, hashes: Sequence[bytes]) -> None:
-        """Remove tokens, on this member only; raises LeaderChanged rather than being forwarded."""
+        """Delete expired tokens.
+
+        Raises LeaderChanged instead of forwarding if this is not the leader.
+        """
         await self._replica.write(Command(Kind.TOKEN_EXPIRE, ExpiredTokens(tuple(hashes))))

@@ -1,9 +1,12 @@
-"""The tables of the etcd database: how keys are stored, found at a revision, and changed.
+"""The SQLite schema of the etcd keyspace, and the queries that read and write keys.
 
-Every change of a key is one row of ``revisions``, with id ``main << 22 | sub << 1 | tombstone``: so
-the primary key alone gives etcd's order of changes, a bound on the id selects the state at a
-revision, and the index on the key (whose last column is implicitly the id) tells live keys from
-deleted ones without reading a row.
+Every change of a key is one row of ``revisions``, with the id ``main << 22 | sub << 1 |
+tombstone``, where main and sub are etcd's main and sub revision. This has three consequences:
+
+- The primary key alone gives etcd's order of changes.
+- An upper bound on the id selects the state at a revision.
+- The index on ``key``, whose implicit last column is the id, distinguishes live keys from deleted
+  ones without reading the table.
 """
 
 from __future__ import annotations
@@ -22,20 +25,22 @@ MAIN_SHIFT = 22
 SUB_SHIFT = 1
 TOMBSTONE = 1
 SUB_LIMIT = 1 << (MAIN_SHIFT - SUB_SHIFT)
-EVERYTHING = 1 << 62  # above the id of every row: no bound
-FIRST_REVISION = 1  # etcd behaviour: an empty store is at revision 1, the first put makes 2
-NEVER_COMPACTED = -1  # etcd behaviour: compaction at 0 succeeds once on a fresh store
+EVERYTHING = 1 << 62  # a row id bound that includes every row
+FIRST_REVISION = 1  # etcd behaviour: an empty store is at revision 1, so the first put creates 2
+NEVER_COMPACTED = -1  # etcd behaviour: a new store accepts one compaction at revision 0
 FROM_KEY = b"\x00"  # etcd behaviour: as range_end it means "to the end of the key space"
 
-# Names of rows in ``meta``.
-REVISION_FLOOR = "revision_floor"  # the revision when last compacted; current is never below it
-COMPACT_REVISION = "compact_revision"  # history below it may be deleted
-COMPACT_STARTED = "compact_started"  # rows below it may be missing
-COMPACT_CURSOR = "compact_cursor"  # row ids below it need no further look
-COMPACT_FINISHED = "compact_finished"  # nothing is left to delete below it
-COMPACTED_SINCE = "compacted_since/"  # and a compact revision: the one before it
-COMPACTED_HASH = "compacted_hash/"  # and a compact revision: what HashKV answers there
-DOWNGRADE_TARGET = "downgrade_target"  # see ``upkeep``; 0: none is under way
+# Names of the rows in the ``meta`` table.
+# The current revision at the last compaction; a lower bound for it.
+REVISION_FLOOR = "revision_floor"
+COMPACT_REVISION = "compact_revision"  # reads below this revision are refused
+COMPACT_STARTED = "compact_started"  # rows below this revision may be missing
+COMPACT_CURSOR = "compact_cursor"  # compaction has examined all rows below this id
+COMPACT_FINISHED = "compact_finished"  # all obsolete rows below this revision are deleted
+# Followed by a compact revision; holds the previous compact revision.
+COMPACTED_SINCE = "compacted_since/"
+COMPACTED_HASH = "compacted_hash/"  # followed by a compact revision; holds its HashKV result
+DOWNGRADE_TARGET = "downgrade_target"  # see ``maintenance``; 0 if no downgrade is in progress
 
 _TABLES = (
     """CREATE TABLE IF NOT EXISTS revisions(
@@ -52,7 +57,7 @@ _TABLES = (
         lease INTEGER NOT NULL,
         key BLOB NOT NULL,
         PRIMARY KEY(lease, key)) WITHOUT ROWID""",
-    # Member ids are unsigned 64-bit and SQLite integers signed: stored as eight bytes.
+    # Member ids are unsigned 64-bit integers and SQLite's are signed, so they are stored as BLOBs.
     """CREATE TABLE IF NOT EXISTS alarms(
         member_id BLOB NOT NULL,
         alarm INTEGER NOT NULL,
@@ -63,9 +68,8 @@ _NEWEST = """SELECT id, create_revision, version, lease, {value} FROM revisions
     WHERE key=? AND id<? ORDER BY id DESC LIMIT 1"""
 _NEWEST_WITH_VALUE, _NEWEST = _NEWEST.format(value="value"), _NEWEST.format(value="NULL")
 
-# The inner query walks the covering index in key order; the outer one looks up the rows in the
-# order it is handed them. The value is the last column, so that a query without it does not touch
-# overflow pages.
+# The inner query scans the covering index in key order, and the outer query looks up the rows in
+# that order. The value is the last column, so a query without it does not read overflow pages.
 LIVE = """(SELECT key, MAX(id) AS id FROM revisions WHERE {interval} AND id<?
     GROUP BY key HAVING MAX(id)&1=0 ORDER BY key LIMIT ?)"""
 _RANGE = """SELECT row.key, row.id, row.create_revision, row.version, row.lease, {value}
@@ -74,10 +78,9 @@ _COUNT = """SELECT COUNT(*) FROM (SELECT MAX(id) AS id FROM revisions
     WHERE {interval} AND id<? GROUP BY key) WHERE id&1=0"""
 
 
-# How large rows are as fields of a RangeResponse, without reading large values: SQLite finds their
-# length in the row's head. The LIMIT keeps it from putting the inner query's expressions into the
-# outer one, where each would be computed many times. IN sorts the ids, so a page is read once for
-# all of its rows.
+# Computes the size of rows as fields of a RangeResponse. Large values are not read, because SQLite
+# finds their length in the record header. The LIMIT keeps SQLite from flattening the subquery,
+# which would evaluate its expressions many times. IN sorts the ids, so each page is read only once.
 _SIZES = """SELECT COUNT(*), TOTAL(1 + {varint} + size), MAX(key)
     FROM (SELECT row.key AS key, {size} AS size
     FROM revisions AS row WHERE row.id IN (SELECT id FROM {live}) LIMIT -1)"""
@@ -86,13 +89,13 @@ _GROWTH = """SELECT COUNT(*), TOTAL(CASE WHEN {interval} THEN (version=1) - (id&
 
 
 def _varint(number: str) -> str:
-    """Return SQL for the length of a positive number in protobuf's encoding."""
+    """Return SQL for the length in bytes of a number encoded as a protobuf varint."""
     steps = "".join(f" WHEN {number}<{1 << 7 * size} THEN {size}" for size in range(1, 9))
     return f"(CASE WHEN {number}<0 THEN 10{steps} ELSE 9 END)"
 
 
 def pair_size(value_length: str) -> str:
-    """Return SQL for the length of a KeyValue; fields that are empty or 0 are left out."""
+    """Return SQL for the encoded size of a KeyValue. Protobuf omits fields that are empty or 0."""
     blobs = [
         f"(CASE {one} WHEN 0 THEN 0 ELSE 1 + {_varint(one)} + {one} END)"
         for one in ("length(row.key)", value_length)
@@ -139,65 +142,68 @@ _KEY_REMEMBERED_BYTES: Final = 512
 
 # --- revisions and row ids ------------------------------------------------------------------------
 def row_id(main: int, sub: int, tombstone: int) -> int:
-    """Pack a revision into a row id."""
+    """Pack a main revision, a sub revision and the tombstone flag into a row id."""
     return main << MAIN_SHIFT | sub << SUB_SHIFT | tombstone
 
 
 def bound(revision: int) -> int:
-    """Return the first id above every row of ``revision``: ``id < bound`` is the state at it."""
+    """Return the first row id after ``revision``: rows with smaller ids form the state at it."""
     return (revision + 1) << MAIN_SHIFT
 
 
-# --- the tables and their numbers -----------------------------------------------------------------
+# --- schema and the meta table --------------------------------------------------------------------
 def create(session: Session) -> None:
-    """Create the tables that are absent, within the caller's transaction."""
+    """Create the keyspace's tables if they are missing, within the caller's transaction."""
     for statement in _TABLES:
         list(session.execute(statement))
 
 
 def exists(session: Session) -> bool:
-    """Tell whether the tables are there (a new member has none until the first entry)."""
+    """Return whether the keyspace's tables exist. A new member has none until its first entry."""
     query = "SELECT 1 FROM sqlite_schema WHERE type='table' AND name='alarms'"
     return first(session, query) is not None
 
 
 def first(session: Session, statement: str, bindings: Sequence[Any] = ()) -> tuple[Any, ...] | None:
-    """Run a query of at most one row to its end; return the row or None."""
+    """Run a query to completion and return its first row, or None if it has no rows."""
     rows = list(session.execute(statement, bindings))
     return rows[0] if rows else None
 
 
 def _only(session: Session, statement: str, bindings: Sequence[Any]) -> tuple[Any, ...]:
-    """Run a query that always has one row."""
+    """Run a query that returns exactly one row, and return that row."""
     (row,) = session.execute(statement, bindings)
     return row
 
 
 def get_meta(session: Session, name: str, default: int) -> int:
-    """Return a value of ``meta``, or ``default`` if it was never set."""
+    """Return a value from the ``meta`` table, or ``default`` if it was never set."""
     rows = list(session.execute("SELECT value FROM meta WHERE name=?", (name,)))
     return int(rows[0][0]) if rows else default
 
 
 def set_meta(session: Session, name: str, value: int) -> None:
-    """Set a value of ``meta``."""
+    """Insert or replace a value in the ``meta`` table."""
     list(session.execute("INSERT OR REPLACE INTO meta(name, value) VALUES(?, ?)", (name, value)))
 
 
 def remember_compaction(session: Session, name: str, revision: int, value: int) -> None:
-    """Set what ``name`` says of a compact revision, and forget it of old ones."""
+    """Store a value for one compact revision under the prefix ``name`` in the ``meta`` table.
+
+    Only the values of the ten latest compact revisions are kept.
+    """
     set_meta(session, of_compaction(name, revision), value)
     end = name[:-1] + chr(ord(name[-1]) + 1)
     list(session.execute(_FORGET_OLDEST, (name, end, _COMPACTIONS_REMEMBERED)))
 
 
 def of_compaction(name: str, revision: int) -> str:
-    """Return the name in ``meta`` of what is known of one compact revision."""
+    """Return the name of the ``meta`` row for one compact revision under the prefix ``name``."""
     return f"{name}{revision:020}"
 
 
 def current_revision(session: Session) -> int:
-    """Return the store's revision as far as this session can see."""
+    """Return the store's latest revision that is visible in ``session``."""
     floor = get_meta(session, REVISION_FLOOR, FIRST_REVISION)
     newest = first(session, "SELECT id FROM revisions ORDER BY id DESC LIMIT 1")
     return floor if newest is None else max(floor, newest[0] >> MAIN_SHIFT)
@@ -205,7 +211,7 @@ def current_revision(session: Session) -> int:
 
 # --- reading keys ---------------------------------------------------------------------------------
 class Row(NamedTuple):
-    """A live key at some revision; ``value`` is None if it was not asked for."""
+    """A live key as of some revision. ``value`` is None if the query did not fetch values."""
 
     key: bytes
     id: int
@@ -221,11 +227,12 @@ class Row(NamedTuple):
 
 
 class NewestRows(dict[bytes, Row]):
-    """The newest rows, without values, of keys written lately: the next write need not look.
+    """A cache of the latest row, without its value, of recently written keys; saves a put a lookup.
 
-    Part of the writer's speculative state: it changes with each row written, and whatever undoes
-    rows must go ``back_to`` before them. Compaction does not matter to it, because that never
-    removes a live newest row. Bounded: the keys remembered longest are forgotten first.
+    The cache is part of the writer's speculative state. It is updated with each row written, and
+    any rollback of rows must call ``rollback_to``. Compaction does not affect it, because
+    compaction never deletes the latest row of a live key. When the cache is full, the keys inserted
+    first are evicted.
     """
 
     def __init__(self) -> None:
@@ -233,36 +240,38 @@ class NewestRows(dict[bytes, Row]):
         self.changes = 0
 
     def note(self, row: Row) -> None:
-        """``row`` has been written as the newest of its key."""
+        """Cache ``row``, which has just been written as the latest row of its key."""
         self.changes += 1
         key = row.key
         if key not in self:
             if len(key) > _KEY_REMEMBERED_BYTES:
                 return
             if len(self) >= _KEYS_REMEMBERED:
-                # Many at once: a dict finds its first key by passing all that were deleted.
+                # Evict in bulk: finding a dict's first key has to skip all previously deleted
+                # entries.
                 for oldest in tuple(islice(self, max(1, _KEYS_REMEMBERED // 8))):
                     del self[oldest]
         self[key] = row
 
     def forget(self, key: bytes) -> None:
-        """``key`` has been deleted."""
+        """Remove a deleted key from the cache."""
         self.changes += 1
         self.pop(key, None)
 
     def back_to(self, changes: int) -> None:
-        """All since ``changes`` stood there is undone: forget every key, if there was anything."""
+        """Roll ``change_count`` back, and clear the cache if any row was written since then."""
         if changes != self.changes:
             self.clear()
             self.changes = changes
 
 
 class View(NamedTuple):
-    """The store as a request sees it: its state at one revision.
+    """A database session together with the revision at which a request sees the store.
 
-    ``bound`` limits row ids, ``revision`` is what headers report, and ``compact_revision`` is the
-    oldest revision that may still be asked for. Readers are bound by the committed revision, so
-    that they never see speculation; the leader's writer has ``EVERYTHING`` and its ``newest`` rows.
+    Only rows below ``id_bound`` are visible. ``revision`` is reported in response headers, and
+    ``compact_revision`` is the oldest revision that can be requested. Readers are bounded by the
+    committed revision, so they never see speculation. The leader's writer uses ``UNBOUNDED_ID`` and
+    its ``latest_rows`` cache.
     """
 
     session: Session
@@ -273,7 +282,7 @@ class View(NamedTuple):
 
 
 def find(session: Session, key: bytes, bound: int, *, with_value: bool) -> Row | None:
-    """Return ``key`` as of ``bound``, or None if it is absent or deleted there."""
+    """Return the row of ``key`` as of row id ``bound``, or None if the key is absent or deleted."""
     rows = list(session.execute(_NEWEST_WITH_VALUE if with_value else _NEWEST, (key, bound)))
     return None if not rows or rows[0][0] & TOMBSTONE else Row(key, *rows[0])
 
@@ -287,11 +296,11 @@ def select(
     limit: int = -1,
     with_value: bool,
 ) -> Iterable[Row]:
-    """Return the live keys of an interval as of ``bound``, lazily and in key order.
+    """Return the live keys of a range as of row id ``bound``, lazily and in key order.
 
-    ``range_end`` follows etcd: empty means the single key, one zero byte means no end, anything
-    else is exclusive. ``limit`` below zero means all. The caller must use up or drop the result
-    before it writes.
+    ``range_end`` is as in etcd: empty selects the single key, one zero byte means no upper limit,
+    and anything else is an exclusive end. A negative ``limit`` means no limit. The caller must
+    exhaust or drop the iterator before it writes.
     """
     if not range_end:
         row = find(session, key, bound, with_value=with_value)
@@ -302,7 +311,7 @@ def select(
 
 
 def count(session: Session, key: bytes, range_end: bytes, bound: int) -> int:
-    """Return how many live keys an interval holds as of ``bound``, reading only the index."""
+    """Count the live keys in a range as of row id ``bound``, using only the index."""
     if not range_end:
         return 0 if find(session, key, bound, with_value=False) is None else 1
     interval, bindings = between(key, range_end)
@@ -310,14 +319,17 @@ def count(session: Session, key: bytes, range_end: bytes, bound: int) -> int:
 
 
 def has_as_many(session: Session, key: bytes, range_end: bytes, bound: int, keys: int) -> bool:
-    """Tell whether an interval holds so many live keys, or more, which are not counted."""
+    """Return whether a range has at least ``keys`` live keys, without counting any further."""
     interval, bindings = between(key, range_end)
     statement = _AS_MANY.format(live=LIVE.format(interval=interval))
     return bool(_only(session, statement, (keys, *bindings, bound, keys))[0])
 
 
 def key_behind(session: Session, key: bytes, range_end: bytes, changes: int) -> bytes | None:
-    """Return the key so many changes of others behind one, if an interval goes on that long."""
+    """Return the key that lies ``changes`` history rows after ``key`` in the key index.
+
+    Returns None if the range ends before that.
+    """
     interval, bindings = between(key + b"\0", range_end)
     found = first(session, _BEHIND.format(interval=interval), (*bindings, changes - 1))
     return None if found is None else found[0]
@@ -326,9 +338,11 @@ def key_behind(session: Session, key: bytes, range_end: bytes, changes: int) -> 
 def growth(
     session: Session, key: bytes, range_end: bytes, first: int, last: int, most_rows: int
 ) -> int | None:
-    """Return how many more live keys an interval has as of id ``last`` than as of ``first``.
+    """Return by how much a range's number of live keys changed between row ids ``first`` and
+    ``last``.
 
-    None if more than ``most_rows`` changes lie between. The history there must be whole.
+    Returns None if there are more than ``max_rows`` rows in between. None of them may have been
+    compacted.
     """
     interval, bindings = between(key, range_end)
     row = _only(session, _GROWTHS[interval], (*bindings, first, last, most_rows + 1))
@@ -336,11 +350,11 @@ def growth(
 
 
 class Measured(NamedTuple):
-    """How much some keys are as fields of a RangeResponse."""
+    """The number of keys in a range and their total size as fields of a RangeResponse."""
 
     keys: int
     size_bytes: int
-    last: bytes  # of these keys
+    last: bytes
 
 
 def measure(
@@ -353,9 +367,10 @@ def measure(
     with_value: bool,
     changed: tuple[int, int] | None = None,
 ) -> Measured:
-    """Return the encoded size of what ``select`` finds in an interval.
+    """Return the encoded size of the rows that ``select_range`` would return.
 
-    With ``changed`` only keys count that have a change from its first id on and before its second.
+    If ``changed``, a half-open range of row ids, is given, only keys with a change in it are
+    measured.
     """
     interval, bindings = between(key, range_end)
     if changed is not None:
@@ -365,12 +380,12 @@ def measure(
 
 
 def between(key: bytes, range_end: bytes) -> tuple[str, tuple[Any, ...]]:
-    """Return an interval's condition, ``BETWEEN`` or ``FROM``, and what is bound to it."""
+    """Return the SQL condition that selects a key range, and the parameters to bind to it."""
     return (FROM, (key,)) if range_end == FROM_KEY else (BETWEEN, (key, range_end))
 
 
 def key_value(row: Row) -> kv_pb2.KeyValue:
-    """Return ``row`` as the API's message."""
+    """Convert a row to a KeyValue message."""
     return kv_pb2.KeyValue(
         key=row.key,
         create_revision=row.create_revision,
@@ -381,31 +396,31 @@ def key_value(row: Row) -> kv_pb2.KeyValue:
     )
 
 
-# --- changing keys --------------------------------------------------------------------------------
+# --- writing keys ---------------------------------------------------------------------------------
 class Changes:
-    """Changes keys for the leader's writer, ahead of commitment. Writer thread only.
+    """Puts and deletes keys on the leader, before they are committed. Only for the writer thread.
 
-    All changes of one request share a main revision and are numbered in the order made. Without a
-    change there is no new revision.
+    All changes of one request share a main revision and get consecutive sub revisions. A request
+    that changes nothing does not create a revision.
     """
 
     __slots__ = ("_main", "_next_sub", "newest", "operations", "revision")
 
     def __init__(self) -> None:
-        self.revision = FIRST_REVISION  # with the changes made so far
+        self.revision = FIRST_REVISION  # includes all changes made so far
         self.newest = NewestRows()
-        self.operations: list[int] = []  # of this batch, see ``commands.summed``
-        self._main = self.revision + 1  # of the request under way
+        self.operations: list[int] = []  # of the current batch; see ``commands.count_operations``
+        self._main = self.revision + 1  # main revision of the current request
         self._next_sub = 0
 
     def reset(self, revision: int) -> None:
-        """Begin again on tables that are at ``revision``."""
+        """Discard all speculative state and continue from tables that are at ``revision``."""
         self.revision = revision
         self.newest.clear()
         self.operations = []
 
     def begin(self) -> None:
-        """Begin a request."""
+        """Start a new request, whose changes get the next main revision."""
         self._main = self.revision + 1
         self._next_sub = 0
 
@@ -415,10 +430,10 @@ class Changes:
         request: rpc_pb2.PutRequest,
         response: rpc_pb2.PutResponse | None = None,
     ) -> rpc_pb2.PutResponse:
-        """Put one key and return ``response``, in which only the header's revision is set.
+        """Execute a PutRequest and return ``response``. In its header only the revision is set.
 
-        Raises KeyNotFound (``ignore_value`` or ``ignore_lease`` on an absent key) or LeaseNotFound,
-        before anything is changed.
+        Raises LeaseNotFound, or KeyNotFound for ``ignore_value`` or ``ignore_lease`` on an absent
+        key. Nothing has been changed in either case.
         """
         key, value, lease = request.key, request.value, request.lease
         response = rpc_pb2.PutResponse() if response is None else response
@@ -430,16 +445,17 @@ class Changes:
                 if request.prev_kv:
                     response.prev_kv.CopyFrom(key_value(previous))
             elif request.ignore_value or request.ignore_lease:
-                if lease and not leases.takes_keys(session, lease):  # etcd looks at that first
+                if lease and not leases.takes_keys(session, lease):  # etcd checks the lease first
                     raise errors.LeaseNotFound
                 raise errors.KeyNotFound
         response.header.revision = self.write(session, key, value, lease)
         return response
 
     def write(self, session: Session, key: bytes, value: bytes, lease: int) -> int:
-        """Put one key and return the revision; raises LeaseNotFound before anything is changed.
+        """Write a new version of one key and return the revision.
 
-        Without a lease (0) the key is detached from the one it had (etcd behaviour).
+        A ``lease`` of 0 detaches the key from its previous lease (etcd behaviour). Raises
+        LeaseNotFound before anything is changed.
         """
         previous = self.newest.get(key) or find(session, key, EVERYTHING, with_value=False)
         if previous is None:
@@ -458,7 +474,7 @@ class Changes:
     def delete_range(
         self, session: Session, request: rpc_pb2.DeleteRangeRequest
     ) -> rpc_pb2.DeleteRangeResponse:
-        """Delete an interval in key order; only the header's revision is set."""
+        """Delete the keys of a range in key order. The response header has only the revision."""
         key, end = request.key, request.range_end
         limit = SUB_LIMIT + 1  # one row too many makes the request fail instead of being skipped
         rows = list(select(session, key, end, EVERYTHING, limit=limit, with_value=request.prev_kv))
@@ -471,9 +487,10 @@ class Changes:
         return response
 
     def revoke(self, session: Session, lease: int) -> None:
-        """Delete the keys attached to ``lease``, in key order, and forget the lease.
+        """Delete a lease and, in key order, the keys attached to it. Raises LeaseNotFound.
 
-        Raises LeaseNotFound. One revision for all keys, none if there are none (etcd behaviour).
+        All keys are deleted in one revision. A lease without keys creates no revision (etcd
+        behaviour).
         """
         if not leases.exists(session, lease):
             raise errors.LeaseNotFound
@@ -481,9 +498,10 @@ class Changes:
         leases.remove(session, lease)
 
     def revoke_some(self, session: Session, lease: int) -> None:
-        """Begin to end ``lease``: delete its first keys, so few that an entry of the log has room.
+        """Mark a lease as expired and delete as many of its keys as safely fit in one log entry.
 
-        Raises LeaseNotFound. From now on the lease takes no keys, and no leader renews it.
+        After this no key can be attached to the lease and no leader renews it. Raises
+        LeaseNotFound.
         """
         if not leases.exists(session, lease):
             raise errors.LeaseNotFound
@@ -493,7 +511,7 @@ class Changes:
     def _delete_attached(self, session: Session, keys: Iterable[bytes]) -> None:
         found = [find(session, key, EVERYTHING, with_value=False) for key in keys]
         rows = [row for row in found if row is not None]
-        # Each counts as a request of its own (etcd behaviour).
+        # Each key counts as a separate delete request in the metrics (etcd behaviour).
         self.operations.extend([DELETE] * len(rows))
         self._delete(session, rows)
 

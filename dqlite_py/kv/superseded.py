@@ -1,12 +1,13 @@
-"""Which rows a compaction takes where many keys have changed: one pass over the index tells.
+"""Finds the rows that a compaction deletes with one scan of the key index, and batches them.
 
-To look for a newer row of each row's key costs a search of the index, each in another place of it.
-The pass meets the rows key by key.
+This is for compactions in which many keys have changed. Looking for a newer version of each row
+costs one random index lookup per row, whereas a scan sees all rows of a key together.
 
-Those that go together should lie together, for each page that changes is logged, and written on
-every member. The table has its rows in the order of their ids, the index in that of their keys, and
-keys may change in any order. So a step takes neighbours by id among neighbours by key: such a patch
-has more rows for as many pages than either neighbours alone, if the database is not too large.
+Rows that are deleted in one step should share pages, because every dirty page is replicated and
+written on every member. The table is ordered by row id and the index by key, and keys can change in
+any order. So the rows are first divided into bands of adjacent keys, and each step takes rows with
+adjacent ids from one band. Unless the database is very large, this deletes more rows per dirty page
+than either order alone.
 """
 
 from __future__ import annotations
@@ -23,19 +24,19 @@ from dqlite_py.kv.committed import CommittedReader
 from dqlite_py.kv.store import MAIN_SHIFT, TOMBSTONE, View
 from dqlite_py.replica.contract import Session
 
-FOUND_MAX: Final = 1 << 19  # ids held, of eight bytes; another pass finds those behind them
-_LOOKED_AT_ONCE: Final = 20_000  # entries of the index, or all of one key: some 15 ms of a reader
-_SORTED_AT_ONCE: Final = 10_000  # ids, which take 40 bytes each meanwhile
-_SAMPLED: Final = 100  # one of so many tells where the others lie
-_NEIGHBOURS: Final = 256  # rows that tell how many share a page
-_AMONG: Final = 10 * _NEIGHBOURS  # rows that are looked at for it
-_PLACES: Final = 8  # in which that is done
-_WORTH_IT: Final = 1.05  # times as many rows: neighbours by id alone are read from fewer pages
-_ROWS_MAX: Final = 3000  # of a step: 20 ms of the writer
+FOUND_MAX: Final = 1 << 19  # ids held in memory, 8 bytes each; another pass finds the rest
+_LOOKED_AT_ONCE: Final = 20_000  # rounded up to the end of a key; about 15 ms on a reader thread
+_SORTED_AT_ONCE: Final = 10_000  # each id takes 40 bytes while it is being sorted
+_SAMPLED: Final = 100  # every 100th id is used to estimate the distribution
+_NEIGHBOURS: Final = 256  # obsolete rows in one sample of the density
+_AMONG: Final = 10 * _NEIGHBOURS  # limit on the rows scanned for one sample
+_PLACES: Final = 8  # number of intervals between samples
+_WORTH_IT: Final = 1.05  # smaller bands must gain this factor, because they read more table pages
+_ROWS_MAX: Final = 3000  # about 20 ms on the writer thread
 _PAGE_BYTES: Final = 4096
-_ROW_BYTES: Final = 25  # of a row besides its key and its value
-_ENTRY_BYTES: Final = 12  # of an entry of the index besides its key
-_INDEX_FULL: Final = 0.9  # of its pages, if keys come in any order
+_ROW_BYTES: Final = 25  # size of a table row without its key and value
+_ENTRY_BYTES: Final = 12  # size of an index entry without its key
+_INDEX_FULL: Final = 0.9  # how full index pages are if keys are inserted in random order
 _LAST_KEY = "SELECT key FROM revisions WHERE key>? ORDER BY key LIMIT 1 OFFSET ?"
 _KEYS = """SELECT key, MIN(id), MAX(id), COUNT(*) FROM revisions WHERE key>? AND {end} id<?
     GROUP BY key HAVING COUNT(*)>1 OR MAX(id)&1"""
@@ -54,10 +55,11 @@ _OF_INDEX = """SELECT COUNT(*), TOTAL(length(key)) FROM (SELECT key FROM revisio
 async def superseded(
     reader: CommittedReader, target: int, pages_max: int, bytes_max: int
 ) -> AsyncGenerator[Sequence[int], None]:
-    """Yield the ids of rows that nobody needs who reads at ``target`` or later.
+    """Yield batches of the ids of rows that no read at ``target`` or later needs.
 
-    At once as many as lie on ``pages_max`` pages or so, and have at most so many bytes of values;
-    see ``compaction.step`` for what is kept. Some may come twice. Raises what the reader does.
+    A batch touches about ``max_pages`` pages and has at most ``max_bytes`` of values. An id may be
+    yielded twice. ``compaction.run_compaction_step`` describes which rows are kept. Errors of
+    ``reader`` propagate.
     """
     is_whole = False
     while not is_whole:
@@ -74,9 +76,12 @@ async def superseded(
 
 
 async def _found(reader: CommittedReader, target: int) -> tuple[array[int], bool]:
-    """Return the ids of all such rows by key, or if they are too many the lowest and False."""
+    """Return the ids of obsolete rows in key order, and whether the list is complete.
+
+    If there are too many to hold, only the lowest ids are returned.
+    """
     found, limit = array("q"), target << MAIN_SHIFT
-    is_whole, key = True, b""  # which no row has
+    is_whole, key = True, b""  # no row has the empty key
     while True:
         ids, last = await reader.read(partial(_look, target, key, limit), inline=False)
         found += ids
@@ -89,9 +94,10 @@ async def _found(reader: CommittedReader, target: int) -> tuple[array[int], bool
 
 
 def _look(target: int, key: bytes, limit: int, view: View) -> tuple[array[int], bytes | None]:
-    """Return what there is below ``limit`` of some keys behind ``key``, and the last of these.
+    """Scan the index after ``key``; return the obsolete ids below ``limit`` and the last key
+    scanned.
 
-    None: there are no others.
+    The last key is None if the scan reached the end of the index.
     """
     found, end, session = array("q"), store.bound(target), view.session
     last = store.first(session, _LAST_KEY, (key, _LOOKED_AT_ONCE))
@@ -99,7 +105,7 @@ def _look(target: int, key: bytes, limit: int, view: View) -> tuple[array[int], 
     for one, oldest, newest, count in list(session.execute(query, (key, *(last or ()), end))):
         if count > 2:
             found.extend(row_id for (row_id,) in session.execute(_OF_KEY, (one, end)))
-            found.pop()  # the newest
+            found.pop()  # keep the newest row
         elif count == 2:
             found.append(oldest)
         if newest & TOMBSTONE:
@@ -108,7 +114,7 @@ def _look(target: int, key: bytes, limit: int, view: View) -> tuple[array[int], 
 
 
 def _median(found: array[int]) -> int:
-    """Return an id with about as many below as above it."""
+    """Estimate the median of the row ids from a sample."""
     some = sorted(found[::_SAMPLED])
     return some[len(some) // 2]
 
@@ -118,7 +124,7 @@ def _below(found: array[int], limit: int, _view: View) -> array[int]:
 
 
 def _parts(found: array[int], _view: View) -> list[array[int]]:
-    """Return the ids in parts that can be sorted one by one: all of them would take much memory."""
+    """Partition the ids into consecutive id ranges, so that sorting them takes less memory."""
     apart = _SORTED_AT_ONCE // _SAMPLED
     bounds = sorted(found[::_SAMPLED])[apart::apart]
     parts = [array("q") for _ in range(len(bounds) + 1)]
@@ -128,18 +134,19 @@ def _parts(found: array[int], _view: View) -> list[array[int]]:
 
 
 def _divided(part: array[int], band: _Band, bytes_max: int, view: View) -> list[Sequence[int]]:
-    """Sort a part and divide it."""
+    """Sort one partition of row ids and split it into batches, one per compaction step."""
     ids, steps, at = sorted(part), list[Sequence[int]](), 0
     while at < len(ids):
         left = len(ids) - at
-        rows = ceil(left / ceil(left / band.rows_at(ids[at])))  # the last is no small one
+        # Equal sizes, so that the last step is not tiny.
+        rows = ceil(left / ceil(left / band.rows_at(ids[at])))
         steps += _light(view.session, ids[at : at + rows], bytes_max)
         at += rows
     return steps
 
 
 def _light(session: Session, ids: Sequence[int], bytes_max: int) -> Iterator[Sequence[int]]:
-    """Yield all ids, together if their values have at most so many bytes."""
+    """Yield the ids in batches, halving each until its values total at most ``max_bytes``."""
     ((value_bytes,),) = session.execute(_VALUE_BYTES, (f"[{','.join(map(str, ids))}]",))
     if value_bytes <= bytes_max or len(ids) == 1:
         yield ids
@@ -149,17 +156,19 @@ def _light(session: Session, ids: Sequence[int], bytes_max: int) -> Iterator[Seq
         yield from _light(session, ids[half:], bytes_max)
 
 
-# --- how many rows a step takes, and which --------------------------------------------------------
+# --- choosing the size and the rows of a step -----------------------------------------------------
 class _Lying(NamedTuple):
-    """How closely the rows that go lie in some places: how many of them share a page."""
+    """Samples of how many obsolete rows share one page, in the table and in the key index."""
 
-    rows: int  # all of them
-    ids: Sequence[int]  # where the places are, in order
+    rows: int  # total number of obsolete rows
+    ids: Sequence[int]  # the row ids at which the table was sampled, in order
     on_table_page: Sequence[float]
-    on_index_page: Sequence[float]  # in places that lie evenly among the rows by key
+    on_index_page: Sequence[float]  # sampled at evenly spaced positions in key order
 
     def neighbours(self, pages_max: int) -> int:
-        """Return among how many neighbours by key steps should take neighbours by id."""
+        """Return the band size, in rows, that lets a step delete the most rows within
+        ``max_pages``.
+        """
         of_table, of_index = _usual(self.on_table_page), _usual(self.on_index_page)
         best, most, keys = self.rows, 0, self.rows
         while keys:
@@ -171,7 +180,7 @@ class _Lying(NamedTuple):
 
 
 class _Band(NamedTuple):
-    """Some neighbours by key, from ``first`` of all on."""
+    """A run of obsolete rows that are adjacent in key order, starting at position ``first``."""
 
     lying: _Lying
     first: int
@@ -179,7 +188,7 @@ class _Band(NamedTuple):
     pages_max: int
 
     def rows_at(self, one: int) -> int:
-        """Return how many rows from an id on lie on at most so many pages."""
+        """Estimate how many of the band's rows from ``row_id`` on fit within the page limit."""
         lying, all_index = self.lying, self.lying.on_index_page
         at = max(0, bisect(lying.ids, one) - 1)
         first = self.first * (len(all_index) - 1) // lying.rows
@@ -189,11 +198,11 @@ class _Band(NamedTuple):
 
 
 def _rows(pages_max: int, keys: int, count: int, of_table: float, of_index: float) -> int:
-    """Return how many neighbours by id, among some by key, lie on at most so many pages."""
+    """Estimate how many id-adjacent rows from a band of ``keys`` rows dirty ``max_pages``."""
     rows = min(_ROWS_MAX, keys)
     while rows > 1:
         on_table = _hit(rows, count * rows / keys / of_table)
-        on_table += on_table / of_table  # a page that is nearly empty takes a neighbour's rows
+        on_table += on_table / of_table  # SQLite rebalances a nearly empty page with its sibling
         if on_table + _hit(rows, keys / of_index) <= pages_max:
             break
         rows -= max(1, rows // 16)
@@ -205,13 +214,13 @@ def _usual(on_page: Sequence[float]) -> float:
 
 
 def _hit(rows: int, pages: float) -> float:
-    """Return on how many of some pages so many rows lie, if each may be anywhere."""
+    """Return the expected number of distinct pages hit by ``rows`` rows placed at random."""
     return pages * (1 - exp(-rows / pages))
 
 
 def _lying(found: array[int], view: View) -> _Lying:
-    """Look in some places how closely these rows lie."""
-    if len(found) <= _NEIGHBOURS:  # a step or two
+    """Sample how densely the obsolete rows are packed in the table and in the key index."""
+    if len(found) <= _NEIGHBOURS:  # too few rows to be worth sampling
         return _Lying(len(found), (0,), (1.0,), (1.0,))
     some = sorted(found[:: max(1, len(found) // _SORTED_AT_ONCE)])
     wide = ceil(min(4 * _NEIGHBOURS / len(found), 0.5) * len(some))
@@ -226,10 +235,11 @@ def _lying(found: array[int], view: View) -> _Lying:
 
 
 def _on_page(some: Sequence[int], each: float, session: Session) -> float:
-    """Return how many rows that go are on a page of the table; each of ``some`` stands for some."""
+    """Estimate the obsolete rows per table page. Each id of the sample represents ``each`` rows."""
     ((rows, row_bytes, last),) = session.execute(_OF_TABLE, (some[0], some[-1], _AMONG))
     pages = (row_bytes + _ROW_BYTES * rows) / _PAGE_BYTES
-    return max(1, bisect(some, last or 0) * each / max(1, pages))  # not each page has one
+    # Pages without an obsolete row do not count.
+    return max(1, bisect(some, last or 0) * each / max(1, pages))
 
 
 def _on_index_page(found: array[int], at: int, session: Session) -> float:

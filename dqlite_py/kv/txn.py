@@ -1,4 +1,4 @@
-"""Transactions: compares, then one of two lists of operations, as one."""
+"""Execution of etcd transactions: evaluate the compares, then run one branch atomically."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ _RESULTS: dict[int, Callable[[Any, Any], bool]] = {
     _Compare.LESS: operator.lt,
     _Compare.NOT_EQUAL: operator.ne,
 }
-# etcd behaviour: an unknown target compares equal, an unknown result always holds.
+# etcd behaviour: an unknown compare target compares equal, and an unknown operator always holds.
 _UNKNOWN_TARGET: tuple[Callable[[Row], Any], str] = (lambda _row: 0, "")
 _ALWAYS: Callable[[Any, Any], bool] = lambda _found, _wanted: True  # noqa: E731
 
 
 def update(known: Update, view: View, changes: Changes) -> rpc_pb2.TxnResponse | None:
-    """Return what ``transact`` does for a request that is ``known``, at a third of its cost.
+    """Execute a compare-and-put transaction; the fast path of ``execute_txn``.
 
-    None if the compare does not hold.
+    Returns None, without any effect, if the compare fails. The caller then uses ``execute_txn``.
     """
     compare, put = known
     if not _holds(compare, view):
@@ -50,7 +50,7 @@ def update(known: Update, view: View, changes: Changes) -> rpc_pb2.TxnResponse |
 
 
 class _Branch(NamedTuple):
-    """The chosen list of operations, each with its kind and, if it is one, its own branch."""
+    """The branch that the compares chose: each operation with its type and its nested branch."""
 
     succeeded: bool
     steps: list[tuple[str | None, rpc_pb2.RequestOp, _Branch | None]]
@@ -59,14 +59,15 @@ class _Branch(NamedTuple):
 def transact(
     request: rpc_pb2.TxnRequest, view: View, changes: Changes | None = None
 ) -> rpc_pb2.TxnResponse:
-    """Run a valid transaction on ``view`` and return its TxnResponse.
+    """Execute a valid transaction on ``view``, the state before it, and return the response.
 
-    ``view`` is the state before; ``changes`` makes the writes and is None for a read-only
-    transaction. The order is etcd's: all compares, nested ones included, judge the state before;
-    then everything that may fail is checked, which raises FutureRevision, Compacted, KeyNotFound or
-    LeaseNotFound; only then is anything written. Only the outer header's revision is set; nested
-    transactions have an empty header and their other responses one with the revision alone (etcd
-    behaviour).
+    ``writer`` performs the writes, and is None for a read-only transaction. The order is etcd's.
+    First all compares, including nested ones, are evaluated on the prior state. Then everything
+    that can fail is checked, raising FutureRevision, Compacted, KeyNotFound or LeaseNotFound. Only
+    then is anything written.
+
+    In the outer header only the revision is set. Nested transactions have an empty header, and all
+    other nested responses have a header with only the revision (etcd behaviour).
     """
     branch = _choose(request, view)
     _check(branch, view)
@@ -106,15 +107,15 @@ def _holds(compare: rpc_pb2.Compare, view: View) -> bool:
         empty = False
         if not test(read(row), wanted):
             return False
-    # etcd behaviour: an absent key has no value to compare, and zero for everything else.
+    # etcd behaviour: for an absent key a value compare fails, and all other fields are zero.
     return not empty or (not by_value and bool(test(0, wanted)))
 
 
 def _check(branch: _Branch, view: View) -> None:
-    """Raise for the first operation that can not run; of two reasons the lease is told."""
+    """Raise the error of the first operation that would fail. A put's lease is checked first."""
     session = view.session
     for _, op, nested in branch.steps:
-        put = op.request_put  # empty if it is none
+        put = op.request_put  # empty for other operations
         if nested is not None:
             _check(nested, view)
         elif op.request_range.revision:

@@ -1,4 +1,4 @@
-"""The parts of Maintenance that concern the database as a whole."""
+"""The Maintenance calls that concern the whole keyspace database: Defragment, Downgrade, Hash."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort, Session
 
 _Downgrade = rpc_pb2.DowngradeRequest
-_SMALLEST_PAGE_BYTES = 512  # SQLite's, for the most steps that a defragmentation may need
-STEPS_AT_ONCE = 2  # one is executed while the last one is on its way to the other members
+_SMALLEST_PAGE_BYTES = 512  # SQLite's minimum; bounds the number of defragmentation steps
+STEPS_AT_ONCE = 2  # one step executes while the previous one is being replicated
 
-# Every table but the history, which HashKV covers, in the order of its own keys.
+# Every table except the history, which HashKV covers. Each is read in primary key order.
 _TABLES = """SELECT name FROM sqlite_schema WHERE type='table' AND name NOT LIKE 'sqlite_%'
     AND name<>'revisions' ORDER BY name"""
 
 
 class Upkeep:
-    """Defragmentation, downgrades and the hash of everything; headers carry the revision only."""
+    """Implements Defragment, Downgrade and Hash. In response headers only the revision is set."""
 
     def __init__(self, replica: ReplicaPort, machine: EtcdMachine, *, cluster_version: str) -> None:
-        """``cluster_version`` is "X.Y.Z"; only one minor version can be gone back from it."""
+        """``cluster_version`` is "X.Y.Z". A downgrade can go back only one minor version."""
         self._replica = replica
         self._machine = machine
         self._reader = CommittedReader(replica, machine)
@@ -46,16 +46,17 @@ class Upkeep:
 
     @property
     def downgrade_target(self) -> str:
-        """The version that members are to go back to, "X.Y.0"; empty when there is none."""
+        """The target version of the downgrade in progress as "X.Y.0", or an empty string."""
         return shown_version(self._machine.downgrade_target)
 
     async def defragment(self) -> None:
-        """Give the free pages of the whole cluster's database back; requests go on meanwhile.
+        """Shrink the database file on all members by releasing its free pages, without blocking
+        requests.
 
-        SQLite moves pages from the end of the database into free ones and cuts the end off
-        (incremental vacuum). Each step is a small transaction of the leader that replicates like
-        any other, so nobody stops, and all members shrink together. Pages that become free
-        meanwhile are left. Raises what a write raises; to begin again is harmless.
+        SQLite's incremental vacuum moves pages from the end of the file into free pages and
+        truncates the file. Each step is a small replicated transaction, so all members shrink
+        together. Pages that become free in the meantime are not released. Raises the errors of a
+        write; retrying is safe.
         """
         async with self._defragmenting:
             status = self._replica.status()
@@ -70,7 +71,7 @@ class Upkeep:
                 raise failures.exceptions[0] from None
 
     async def _shorten(self, wanted_bytes: int, steps: Iterator[int]) -> None:
-        """Take steps until the database has no free pages of those that it had."""
+        """Submit defragmentation steps until the database has shrunk to ``wanted_bytes``."""
         for _ in steps:
             status = self._replica.status()
             if status.db_size_bytes <= max(wanted_bytes, status.db_size_in_use_bytes):
@@ -78,11 +79,11 @@ class Upkeep:
             await self._replica.write(Command(Kind.DEFRAGMENT_STEP, rpc_pb2.DefragmentRequest()))
 
     async def downgrade(self, request: rpc_pb2.DowngradeRequest) -> rpc_pb2.DowngradeResponse:
-        """Say whether a downgrade may be begun, begin it, or cancel it (etcd 3.6).
+        """Validate, enable or cancel a downgrade, as in etcd 3.6.
 
-        It changes nothing in this server: it is recorded on all members, shown in their status, and
-        refuses a second one. Raises WrongDowngradeVersion, InvalidDowngradeTarget,
-        DowngradeInProgress, or UnknownAction.
+        A downgrade does not change this server's behaviour. It is only recorded on all members and
+        shown in their status, and a second one is refused. Raises WrongDowngradeVersion,
+        InvalidDowngradeTarget, DowngradeInProgress or UnknownAction.
         """
         if request.action not in _Downgrade.DowngradeAction.values():
             raise errors.UnknownAction
@@ -101,10 +102,13 @@ class Upkeep:
         return response
 
     async def hash(self) -> rpc_pb2.HashResponse:
-        """Checksum everything this member holds; equal on members at the same applied index.
+        """Checksum the whole keyspace database.
 
-        Not comparable with etcd, whose files are others. The history and the other tables are read
-        one after the other, so under writes the answer belongs to no single revision.
+        Members at the same applied index get the same value.
+
+        The value is not comparable with etcd's, which hashes a different file format. The history
+        and the other tables are read one after the other, so under concurrent writes the result
+        does not correspond to a single revision.
         """
         history = await hash_kv(self._reader, 0)
         checksum = await self._replica.read_gated(
@@ -118,13 +122,13 @@ class Upkeep:
 def _tables_checksum(session: Session, checksum: int) -> int:
     for (table,) in list(session.execute(_TABLES)):
         checksum = google_crc32c.extend(checksum, str(table).encode())
-        for row in session.execute(f'SELECT * FROM "{table}"'):  # noqa: S608 (a table's own name)
+        for row in session.execute(f'SELECT * FROM "{table}"'):  # noqa: S608 (a name from the schema)
             checksum = google_crc32c.extend(checksum, b"".join(_packed(row)))
     return checksum
 
 
 def _packed(row: Iterable[Any]) -> Iterable[bytes]:
-    """Yield each value's kind and length before its bytes, so that no two rows are alike."""
+    """Yield each value prefixed with its type and length, so that the encoding is unique."""
     for value in row:
         data = value if isinstance(value, bytes) else str(value).encode()
         yield f"{type(value).__name__}{len(data)}:".encode()

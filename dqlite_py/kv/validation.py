@@ -1,4 +1,4 @@
-"""What is refused before it is sent anywhere: how a request must look, and what it may cost."""
+"""Validation of key-value requests, done by the receiving member before anything is executed."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from dqlite_py import errors
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.records import dataclass
 
-HEADER_BYTES = 13  # etcd's header of a request in its log: an id of nine bytes, mostly
-CALLER_BYTES = 4  # more, beside the name of who asks
+HEADER_BYTES = 13  # the request header in etcd's log, which mostly has an id of nine bytes
+CALLER_BYTES = 4  # in addition to the length of the user name
 
 _SORT_ORDERS = frozenset(rpc_pb2.RangeRequest.SortOrder.values())
 _SORT_TARGETS = frozenset(rpc_pb2.RangeRequest.SortTarget.values())
@@ -41,21 +41,21 @@ def check_delete_range(request: rpc_pb2.DeleteRangeRequest) -> None:
 
 
 def check_txn(request: rpc_pb2.TxnRequest, max_ops: int) -> None:
-    """Raise for a malformed transaction, nested ones included.
+    """Raise an error for a malformed transaction, checking nested transactions too.
 
-    ``max_ops`` bounds the longest of the compare, success and failure lists; a nested transaction
-    may use what the outer lists leave. Raises TooManyOps, EmptyKey, KeyNotFound (an operation
-    without a request: etcd behaviour), DuplicateKey, and what the single requests raise.
+    ``max_ops`` limits the longest of the compare, success and failure lists; a nested transaction
+    may use what the outer lists leave. Raises TooManyOps, EmptyKey, DuplicateKey, KeyNotFound for
+    an empty operation (etcd behaviour), and the validation errors of the individual requests.
     """
     _check_shape(request, max_ops)
     for operations in (request.success, request.failure):
-        # One operation alone touches no key twice.
+        # A single operation cannot touch a key twice.
         if len(operations) > 1 or (operations and operations[0].HasField("request_txn")):
             _footprint(operations)
 
 
 def is_read_only(request: rpc_pb2.TxnRequest) -> bool:
-    """Tell whether both branches hold only ranges (a nested transaction counts as a write)."""
+    """Return whether both branches contain only ranges. A nested transaction counts as a write."""
     for op in (*request.success, *request.failure):
         if op.WhichOneof("request") != "request_range":
             return False
@@ -63,16 +63,17 @@ def is_read_only(request: rpc_pb2.TxnRequest) -> bool:
 
 
 def is_serializable(request: rpc_pb2.TxnRequest) -> bool:
-    """Tell whether a read-only transaction may be answered from local state.
+    """Return whether a read-only transaction may be served from local state, without a quorum.
 
-    A transaction without any range is not: stricter than etcd, which then answers stale compares.
+    A transaction with no range at all may not. This is stricter than etcd, which evaluates its
+    compares on possibly stale state.
     """
     ranges = [op.request_range for op in (*request.success, *request.failure)]
     return bool(ranges) and all(request.serializable for request in ranges)
 
 
 def has_put(request: rpc_pb2.TxnRequest) -> bool:
-    """Tell whether some branch, nested ones included, could put a key."""
+    """Return whether any branch of a transaction, including nested ones, contains a put."""
     for op in (*request.success, *request.failure):
         kind = op.WhichOneof("request")
         if kind == "request_put" or (kind == "request_txn" and has_put(op.request_txn)):
@@ -103,15 +104,16 @@ def _check_shape(request: rpc_pb2.TxnRequest, max_ops: int) -> None:
 
 @dataclass(slots=True)
 class _Footprint:
-    """Keys that a list of operations may put, and intervals that it may delete."""
+    """The keys that a list of operations may put, and the ranges that it may delete."""
 
     puts: set[bytes] = field(default_factory=set)
     deletes: list[tuple[bytes, bytes]] = field(default_factory=list)
 
     def claim(self, keys: Collection[bytes], shared_with: frozenset[bytes] = frozenset()) -> None:
-        """Add puts; a key already put or deleted here raises DuplicateKey.
+        """Add keys that are put. Raises DuplicateKey if one is already put or deleted.
 
-        Keys of ``shared_with`` may repeat: the other branch of the same transaction put them.
+        Keys in ``shared_with`` may repeat, because the other branch of the same transaction put
+        them.
         """
         if not self.deletes and not shared_with:
             before = len(self.puts)
@@ -128,7 +130,7 @@ class _Footprint:
 
 
 def _footprint(operations: Sequence[rpc_pb2.RequestOp]) -> _Footprint:
-    """Return what a branch may change; raise DuplicateKey if it could touch a key twice."""
+    """Return the keys that a branch may change; raise DuplicateKey if one could repeat."""
     result = _Footprint()
     own_puts, children = [], []
     for op in operations:
@@ -153,15 +155,16 @@ def _covers(interval: tuple[bytes, bytes], key: bytes) -> bool:
     start, end = interval
     if not end:
         return key == start
-    # etcd behaviour: a deletion without an end (one zero byte) conflicts with no put; it deletes
-    # what was put before it in the list, and spares what is put after it.
+    # etcd behaviour: an open-ended delete (range end of one zero byte) conflicts with no put. It
+    # deletes keys put earlier in the list and leaves those put later.
     return start <= key < end
 
 
 def envelope_bytes(limit_bytes: int) -> int:
-    """Return what etcd's log puts around a request of about ``limit_bytes``.
+    """Return the bytes that etcd's log adds around a request of about ``limit_bytes``.
 
-    etcd measures a request with it (etcd behaviour), so the largest value is that much smaller.
+    etcd counts them against the request size limit, so the largest accepted value is that much
+    smaller.
     """
     length_bytes = max(1, -(-limit_bytes.bit_length() // 7))
     return HEADER_BYTES + 1 + length_bytes

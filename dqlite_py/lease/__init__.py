@@ -1,1 +1,1 @@
-"""Leases: who expires when, decided on the leader."""
+"""etcd's Lease service, and lease expiry, which the leader decides."""

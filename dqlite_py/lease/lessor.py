@@ -1,7 +1,7 @@
-"""The leader's book of lease deadlines: pure, told the time, touching nothing else.
+"""The leader's in-memory table of lease deadlines. It does no I/O and is given the time.
 
-Deadlines exist only while this member leads. A TTL is a lower bound: a lease never ends early, and
-once it has expired no renewal brings it back.
+Deadlines exist only while this member is the leader. A TTL is a lower bound: a lease never expires
+early, and once it has expired it cannot be renewed.
 """
 
 from __future__ import annotations
@@ -12,43 +12,47 @@ from enum import Enum
 
 from dqlite_py.records import dataclass
 
-MOST_PER_SECOND = 750  # after a change of leader, deadlines are spread to about this rate
+MOST_PER_SECOND = 750  # after a leader change, deadlines are spread out to about this rate
 _HEAP_SLACK = 64
-RETRY_S = 3.0  # a revoke that failed is tried again after this long
+RETRY_S = 3.0
 
 
 @dataclass(slots=True)
 class _Lease:
     ttl_s: int
     deadline_s: float
-    queued: bool = False  # its revoke is under way: no renewal any more
+    queued: bool = False  # expired and handed out for revocation, so it cannot be renewed
 
 
 class Renewal(Enum):
-    """Why a lease was not renewed."""
+    """The reason why a lease could not be renewed."""
 
     UNKNOWN = "unknown"
-    EXPIRED = "expired"  # its revoke is not applied yet: wait for it
+    EXPIRED = "expired"  # the revocation is not applied yet; the caller must wait for it
 
 
 class Lessor:
-    """Deadlines of all leases, on one leader's monotonic clock (seconds)."""
+    """Tracks the deadline of every lease, in seconds on the leader's monotonic clock."""
 
     def __init__(self, *, grace_s: float) -> None:
-        """``grace_s`` (an election timeout) is added when leading begins: nobody could renew."""
+        """``grace_s`` extends every lease on promotion, as none could be renewed during the
+        election.
+        """
         self.grace_s = grace_s
         self._leases: dict[int, _Lease] = {}
-        # One entry a lease. A renewal leaves it where it is; it is put back when it comes up.
+        # One entry per lease. A renewal does not move the entry; it is reinserted when it reaches
+        # the top.
         self._heap: list[tuple[float, int]] = []
 
     def __len__(self) -> int:
         return len(self._leases)
 
     def promote(self, leases: Iterable[tuple[int, int]], now_s: float) -> None:
-        """Begin to lead with ``leases`` as (id, ttl_s): each gets its full TTL and the grace.
+        """Start tracking ``leases``, given as (id, ttl_s), when this member becomes the leader.
 
-        Where more than ``MOST_PER_SECOND`` would expire within a second, the rest is put off. One
-        with a TTL of 0 has lost keys already: it is over.
+        Each lease gets its full TTL plus the grace period. If more than ``MAX_EXPIRIES_PER_SECOND``
+        would expire in one second, the excess is postponed. A lease with a TTL of 0 is already
+        partly revoked and expires immediately.
         """
         self.demote()
         window_s, used = 0.0, 0
@@ -65,12 +69,12 @@ class Lessor:
             self._add(lease, ttl_s, max(deadline_s, window_s))
 
     def demote(self) -> None:
-        """Stop leading: forget all deadlines."""
+        """Drop all deadlines, because this member is no longer the leader."""
         self._leases.clear()
         self._heap.clear()
 
     def reconcile(self, leases: Iterable[tuple[int, int]], now_s: float) -> None:
-        """Take ``leases`` as all there are: add the missing with full TTL, drop the others."""
+        """Track exactly ``leases``: add missing ones with their full TTL and drop all others."""
         current = dict(leases)
         for lease in [lease for lease in self._leases if lease not in current]:
             self.revoked(lease)
@@ -79,21 +83,23 @@ class Lessor:
                 self.granted(lease, ttl_s, now_s)
 
     def granted(self, lease: int, ttl_s: int, now_s: float) -> None:
-        """A grant has been committed: its time starts now, unless the lease is known already."""
+        """Start the TTL of a lease whose grant was committed, unless it is already tracked."""
         if lease not in self._leases:
             self._add(lease, ttl_s, now_s + ttl_s)
 
     def revoked(self, lease: int) -> None:
-        """A revoke has been committed; an unknown lease is ignored."""
+        """Stop tracking a lease whose revocation was committed. An unknown lease is ignored."""
         self._leases.pop(lease, None)
         if len(self._heap) > 2 * len(self._leases) + _HEAP_SLACK:
-            # Entries of leases long gone must not outlive them by their whole TTL.
+            # Rebuild the heap, or entries of revoked leases would stay in it for their whole TTL.
             kept = ((found.deadline_s, lease) for lease, found in self._leases.items())
             self._heap = list(kept)
             heapq.heapify(self._heap)
 
     def renew(self, lease: int, now_s: float) -> int | Renewal:
-        """Give a lease its full TTL again and return it, or say why not."""
+        """Reset a lease's deadline to its full TTL and return the TTL, or the reason for the
+        failure.
+        """
         found = self._leases.get(lease)
         if found is None:
             return Renewal.UNKNOWN
@@ -103,12 +109,12 @@ class Lessor:
         return found.ttl_s
 
     def postpone(self, length_s: float) -> None:
-        """Put all ends off by so long, in which this member could hear no renewal."""
+        """Extend every deadline by ``length_s``, a time in which no renewal could be received."""
         for lease in self._leases.values():
             lease.deadline_s += length_s
 
     def remaining_s(self, lease: int, now_s: float) -> tuple[float, int] | None:
-        """Return (remaining, granted TTL) in seconds, None for an unknown lease."""
+        """Return a lease's remaining and granted TTL in seconds, or None if it is unknown."""
         found = self._leases.get(lease)
         if found is None:
             return None
@@ -116,7 +122,7 @@ class Lessor:
         return remaining_s, found.ttl_s
 
     def due(self, now_s: float, limit: int) -> list[int]:
-        """Return up to ``limit`` expired leases, oldest first; their revokes count as queued."""
+        """Return up to ``limit`` expired leases, oldest first, and mark them as being revoked."""
         result: list[int] = []
         while self._heap and len(result) < limit and self._heap[0][0] <= now_s:
             _, lease = heapq.heappop(self._heap)
@@ -132,12 +138,12 @@ class Lessor:
         return result
 
     def is_queued(self, lease: int) -> bool:
-        """Tell whether a revoke handed out by ``due`` is still wanted."""
+        """Return whether a lease that ``take_expired`` returned still has to be revoked."""
         found = self._leases.get(lease)
         return found is not None and found.queued
 
     def revoke_failed(self, lease: int, now_s: float) -> None:
-        """Hand the lease out again after ``RETRY_S``; it stays expired all the while."""
+        """Make ``take_expired`` return the lease again after a delay. It remains expired."""
         found = self._leases.get(lease)
         if found is not None and found.queued:
             found.queued = False

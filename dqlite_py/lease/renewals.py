@@ -1,7 +1,8 @@
-"""Renewals that come while others are under way go to the leader together.
+"""Batching of lease renewals on their way to the leader.
 
-A client renews all its leases at about the same time, and asks again twice a second for those that
-were not answered yet. So a round takes whatever has come since the last one began, each lease once.
+A client renews all its leases at about the same time, and resends unacknowledged renewals twice a
+second. Each batch therefore takes all renewals that arrived since the previous batch was sent,
+without duplicates.
 """
 
 from __future__ import annotations
@@ -15,24 +16,25 @@ from dqlite_py import errors
 ROUNDS_UNDER_WAY = 4
 MOST_A_ROUND = 10_000
 ALONE_UNDER_WAY = 256
-ALONE = -1  # instead of a TTL: the lease has to be asked for by itself
+ALONE = -1  # returned in place of a TTL: this lease must be renewed by a call of its own
 
 
 def encode(numbers: Sequence[int]) -> bytes:
-    """Return ids of leases, or their TTLs in seconds, as a call's payload."""
+    """Serialize lease ids or TTLs as the payload of a peer call."""
     return struct.pack(f">{len(numbers)}q", *numbers)
 
 
 def decode(payload: bytes) -> tuple[int, ...]:
-    """Return what ``encode`` was given."""
+    """Parse the lease ids or TTLs that ``encode_int64s`` serialized."""
     return struct.unpack(f">{len(payload) // 8}q", payload)
 
 
 class Renewals:
-    """Rounds to the leader.
+    """Collects lease renewals and sends them to the leader in batches.
 
-    ``ask`` takes encoded ids there and returns their encoded TTLs, or ``ALONE``; ``ask_alone`` asks
-    for one lease, and may wait until it is revoked.
+    ``renew_batch`` sends encoded lease ids to the leader and returns an encoded TTL or
+    ``RENEW_INDIVIDUALLY`` for each. ``renew_one`` renews a single lease, and may block until an
+    expired lease has been revoked.
     """
 
     def __init__(
@@ -48,17 +50,18 @@ class Renewals:
         self._alone = asyncio.Semaphore(ALONE_UNDER_WAY)
 
     async def run(self) -> None:
-        """Make rounds until cancelled."""
+        """Send batches of pending renewals to the leader until cancelled."""
         async with asyncio.TaskGroup() as group:
             for _ in range(ROUNDS_UNDER_WAY):
                 group.create_task(self._keep_asking(group))
 
     def renew(self, lease: int) -> asyncio.Future[int]:
-        """Have a lease renewed from now on; the TTL in seconds will follow, 0 if it is gone.
+        """Queue a renewal, and return a future for the TTL in seconds, which is 0 if the lease is
+        gone.
 
-        Others may wait for the same future: it must not be cancelled. It raises what was raised by
-        who was asked. A lease that is being asked for by itself is not asked for again meanwhile:
-        it has expired, nearly always.
+        Other callers may share the future, so it must not be cancelled. It fails with the error of
+        the call to the leader. While a lease is being renewed individually, which nearly always
+        means that it has expired, no second renewal is sent for it.
         """
         renewed = self._next.get(lease) or self._by_themselves.get(lease)
         if renewed is None:
@@ -73,17 +76,17 @@ class Renewals:
             if not self._next:
                 self._wanted.clear()
             for lease, renewed in (await self._round(taken)).items():
-                # No round waits for these: it may take long until so many are revoked.
+                # Batches do not wait for these: revoking many expired leases can take long.
                 self._by_themselves[lease] = renewed
                 group.create_task(self._renew_alone(lease, renewed))
 
     async def _round(self, taken: dict[int, asyncio.Future[int]]) -> dict[int, asyncio.Future[int]]:
-        """Ask for many leases; return those that have to be asked for alone."""
+        """Renew a batch of leases, and return those that must be renewed individually."""
         if not taken:
             return {}
         try:
             found = decode(await self._ask(encode([*taken])))
-        except errors.PeerFailed:  # a leader of an older version does not know the call
+        except errors.PeerFailed:  # a leader of an older version does not support batches
             return taken
         except errors.DqliteError as failure:
             for renewed in taken.values():
@@ -106,11 +109,12 @@ class Renewals:
         except errors.DqliteError as failure:
             _fail(renewed, failure)
         finally:
-            if self._by_themselves.get(lease) is renewed:  # not a later round's
+            # A later batch may have replaced the entry.
+            if self._by_themselves.get(lease) is renewed:
                 del self._by_themselves[lease]
 
 
 def _fail(renewed: asyncio.Future[int], failure: errors.DqliteError) -> None:
     if not renewed.done():
         renewed.set_exception(failure)
-        renewed.exception()  # who asked may have gone: nobody has to hear it
+        renewed.exception()  # mark the exception as retrieved, because the caller may be gone

@@ -1,7 +1,7 @@
-"""The Lease service on every member, and expiry on the leader.
+"""etcd's Lease service, which runs on every member, and lease expiry, which runs on the leader.
 
-Which leases exist, with which TTL and keys, is in replicated tables: see ``kv.leases``. When they
-end is known to the leader alone, in its `Lessor`.
+The leases, their TTLs and their keys are in replicated tables; see ``kv.leases``. Only the leader
+knows the deadlines, in its ``Lessor``.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from dqlite_py.seams import Random, until_next
 
 MAX_TTL_S = 9_000_000_000  # etcd behaviour
 SCAN_S = 0.5
-LATE_S = 0.1  # a look that comes later than this tells that the process stood still
-MOST_AT_ONCE = 500  # expired leases that wait for their revokes
+LATE_S = 0.1  # a timer that fires later than this means that the process was stalled
+MOST_AT_ONCE = 500
 REVOKES_IN_FLIGHT = 16
 _RELOAD_PAUSE_S = 0.1
 _ID_LIMIT = 1 << 63
-_TTL_S = tuple(float(2**power) for power in range(24))  # etcd's bounds of a histogram
+_TTL_S = tuple(float(2**power) for power in range(24))  # etcd's histogram buckets
 _KEEP_ALIVE = "lease.keep_alive"
-_RENEW = "lease.renew"  # many at once
+_RENEW = "lease.renew"
 _TIME_TO_LIVE = "lease.time_to_live"
 _RETRY_PAUSE_S = 0.05
 _LEADERLESS = (
@@ -49,7 +49,7 @@ logger = logging.getLogger(__name__)
 
 
 class LeaseTables:
-    """Reads lease records and sends the commands that change them."""
+    """Reads the replicated lease tables, submits changes to them, and authorizes lease requests."""
 
     def __init__(
         self, replica: ReplicaPort, machine: EtcdMachine, quota: Quota | None = None
@@ -65,7 +65,7 @@ class LeaseTables:
     async def grant(
         self, request: rpc_pb2.LeaseGrantRequest, caller: Caller | None = None
     ) -> rpc_pb2.LeaseGrantResponse:
-        """Grant a lease with the id and TTL given; raises LeaseExists, or NoSpace."""
+        """Grant a lease with the id and TTL in the request. Raises LeaseExists or NoSpace."""
         if not self._quota.fits(LEASE_BYTES):
             await self._quota.refuse()
         command = Command(Kind.LEASE_GRANT, request, caller=caller)
@@ -92,11 +92,11 @@ class LeaseTables:
         permissions.check_lease_write(state, caller, keys)
 
     async def permit_sight(self, keys: Sequence[bytes], caller: Caller | None) -> None:
-        """Raise an AuthRefusal unless the caller may read keys that another member told us of."""
+        """Raise an AuthRefusal unless the caller may read ``keys``, which the leader returned."""
         book = self.machine.auth
         if book.is_off and not keys:
             return
-        await self._replica.barrier()  # the other member may know users better than this one
+        await self._replica.barrier()  # the leader may have newer users and roles than this member
         state = await book.known()
         state.require_user(caller)
         permissions.check_lease_read(state, caller, keys)
@@ -115,11 +115,13 @@ class LeaseTables:
             await self._replica.read_gated(check)
 
     async def expire(self, lease: int, guard: Callable[[], bool]) -> None:
-        """Revoke on this member only, and only if ``guard()`` still holds at execution.
+        """Revoke an expired lease, provided that ``guard()`` is still true when the command
+        executes.
 
-        ``guard`` runs on the writer thread. Raises LeaderChanged rather than being forwarded. The
-        keys go in one revision (etcd behaviour) unless they are too many for an entry of the log:
-        refused then, the lease would be tried, and hold up writers, for ever.
+        ``guard`` runs on the writer thread. If this member is no longer the leader, LeaderChanged
+        is raised and nothing is forwarded. The keys are deleted in one revision (etcd behaviour)
+        unless they do not fit in one log entry. They are then deleted in parts, because otherwise
+        the expiry would be retried forever and block other writes.
         """
         request = rpc_pb2.LeaseRevokeRequest(ID=lease)
         revocation = Command(Kind.LEASE_EXPIRE, request, guard)
@@ -133,10 +135,10 @@ class LeaseTables:
 
 
 class Expiry:
-    """Feeds the lessor with committed changes and revokes what has expired.
+    """The leader's task that keeps the lessor up to date and revokes expired leases.
 
-    A leadership listener: the lessor holds deadlines only between ``leadership_started`` and
-    ``leadership_stopped``. It learns of a lease when the grant is applied, never before.
+    The lessor holds deadlines only between ``leadership_started`` and ``leadership_stopped``. It
+    learns of a lease when the grant is applied, never earlier.
     """
 
     def __init__(
@@ -151,21 +153,22 @@ class Expiry:
         self._lessor = lessor
         self._now_s = now_s
         self._leading_term: int | None = None
-        self._spell = 0  # counts leaderships; executing may pause and go on within one term
-        self._missed: list[tuple[int, int]] | None = None  # changes applied while loading
+        self._spell = 0  # incremented on each start, which can happen twice within one Raft term
+        # Changes applied while the table is being loaded.
+        self._missed: list[tuple[int, int]] | None = None
         self._promoted = False
         self._load_wanted = asyncio.Event()
-        self._known = asyncio.Event()  # all leases are, or this member does not lead
-        self._looks_s = now_s()  # when it is looked next whether the process stood still
+        self._known = asyncio.Event()  # set when all leases are loaded, or leadership is lost
+        self._looks_s = now_s()  # when the next stall check is due
         self._revokes: asyncio.Queue[int] = asyncio.Queue(maxsize=MOST_AT_ONCE)
         self._waiting: dict[int, list[asyncio.Future[None]]] = {}
-        self.expired = 0  # leases found to be over and revoked here, since the start
+        self.expired = 0  # leases that this member has expired since the process started
         tables.machine.subscribe_leases(self._changed)
         replica.add_leadership_listener(self)
 
     # --- leadership listener -------------------------------------------------------------------
     def leadership_started(self, term: int) -> None:
-        """Load all leases; until then renewals wait."""
+        """Start loading all leases into the lessor. Renewals wait until that is done."""
         self._lessor.demote()
         self._lessor.grace_s = self._replica.election_timeout_s
         self._leading_term = term
@@ -175,7 +178,7 @@ class Expiry:
         self._load_wanted.set()
 
     def leadership_stopped(self) -> None:
-        """Forget all deadlines; whoever waits for a revoke must ask the next leader."""
+        """Drop all deadlines, and fail the calls that wait for a revocation with LeaderChanged."""
         self._leading_term = None
         self._promoted = False
         self._lessor.demote()
@@ -188,13 +191,13 @@ class Expiry:
 
     # --- used by the service -------------------------------------------------------------------
     async def loaded(self) -> None:
-        """Return when the lessor knows all leases; raise NotLeader if it will not."""
+        """Wait until the lessor has loaded all leases. Raises NotLeader if leadership is lost."""
         await self._known.wait()
         if self._leading_term is None:
             raise errors.NotLeader
 
     async def revoked(self, lease: int) -> None:
-        """Return when the revoke of an expired lease is applied; raise LeaderChanged."""
+        """Wait until an expired lease's revocation is applied. Raises LeaderChanged."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(lease, []).append(waiter)
         try:
@@ -207,7 +210,7 @@ class Expiry:
                     del self._waiting[lease]
 
     async def run(self) -> None:
-        """Load, scan and revoke until cancelled."""
+        """Run the tasks that load leases, find expired ones and revoke them, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_loading())
             group.create_task(self._keep_time())
@@ -258,8 +261,8 @@ class Expiry:
                 await asyncio.sleep(_RELOAD_PAUSE_S)
 
     async def _load(self, spell: int) -> None:
-        # What is applied while the tables are being read may or may not be in what was read:
-        # doing it again is harmless.
+        # A change applied during the read may or may not be in its result. Applying it twice is
+        # harmless.
         self._missed = []
         try:
             leases = await self._replica.read_gated(self._tables.load)
@@ -280,7 +283,7 @@ class Expiry:
             self._missed = None
 
     async def _keep_time(self) -> None:
-        # Alone, because a scan may wait for long, and the process stand still meanwhile.
+        # A separate task, because the scan can block for long and would miss a stall in that time.
         while True:
             wait_s = until_next(self._now_s(), SCAN_S)
             self._looks_s = self._now_s() + wait_s
@@ -288,7 +291,7 @@ class Expiry:
             self._excuse()
 
     def _excuse(self) -> None:
-        """Put all ends off by the time for which this process has just stood still."""
+        """If the process has just been stalled, extend all deadlines by the length of the stall."""
         late_s = self._now_s() - self._looks_s
         if late_s > LATE_S:
             self._lessor.postpone(late_s)
@@ -299,8 +302,9 @@ class Expiry:
             await asyncio.sleep(until_next(self._now_s(), SCAN_S))
             if not self._promoted:
                 continue
-            self._excuse()  # here too: which of the two tasks wakes first is open
-            now_s = self._now_s()  # of all portions: what ends meanwhile may still be renewed
+            self._excuse()  # also here, because this task may wake before the stall check
+            # Fixed for the whole scan: leases that expire during it can still be renewed.
+            now_s = self._now_s()
             while due := self._lessor.due(now_s, MOST_AT_ONCE):
                 if not await self._still_leads(due):
                     break
@@ -308,7 +312,7 @@ class Expiry:
                     await self._revokes.put(lease)
 
     async def _still_leads(self, due: list[int]) -> bool:
-        # A leader that was asleep may find leases expired that its successor has renewed since.
+        # A leader that was stalled may see leases as expired that a new leader has renewed since.
         try:
             await self._replica.barrier()
         except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
@@ -323,15 +327,16 @@ class Expiry:
             lease = await self._revokes.get()
             if not self._lessor.is_queued(lease):
                 continue
-            # A request may wait out an election and find this member leading again: by then others
-            # may have renewed the lease, and the lessor has started afresh. Or a client has revoked
-            # it, and granted another with its id.
+            # The command may stay queued through an election that this member wins again. By then
+            # another leader may have renewed the lease, and the lessor has been reset. A client may
+            # also have revoked the lease and granted a new one with the same id.
             is_over = partial(self._lessor.is_queued, lease)
             try:
                 await self._tables.expire(lease, is_over)
                 self.expired += 1
             except errors.LeaseNotFound:
-                if self._lessor.is_queued(lease):  # else another has been granted with its id
+                # Otherwise a new lease has been granted with this id.
+                if self._lessor.is_queued(lease):
                     self._lessor.revoked(lease)
                     self._release(lease)
             except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
@@ -340,11 +345,12 @@ class Expiry:
 
 
 class LeaseService:
-    """Grants, renews and ends leases.
+    """Serves etcd's Lease calls: grant, revoke, keep-alive, time-to-live and list.
 
-    Grants and revokes go through the log. Renewals are known to the leader alone, so other members
-    forward them; a new leader gives every lease its full TTL and an election timeout. ``caller`` is
-    whose request it is: an AuthRefusal is raised for what he may not do.
+    Grants and revocations go through the Raft log. Renewals are kept only in the leader's memory,
+    so other members forward them. A new leader gives every lease its full TTL plus an election
+    timeout. ``caller`` is the authenticated user; a request that the user is not permitted to make
+    raises an AuthRefusal.
     """
 
     def __init__(
@@ -356,36 +362,36 @@ class LeaseService:
         *,
         election_timeout_s: float,
     ) -> None:
-        """``now_s`` returns monotonic seconds, ``random`` picks lease ids."""
+        """``now_s`` returns monotonic time in seconds, and ``random`` generates lease ids."""
         self._replica = replica
         self._tables = tables
         self._random = random
         self._now_s = now_s
-        # etcd behaviour: a lease outlives an election, whatever was asked for.
+        # etcd behaviour: the minimum TTL is long enough for a lease to survive an election.
         self._min_ttl_s = -int(-1.5 * election_timeout_s // 1)
         self._timeout_s = 5.0 + 2 * election_timeout_s
         self._lessor = Lessor(grace_s=election_timeout_s)
         self._expiry = Expiry(replica, tables, self._lessor, now_s)
         self._renewals = Renewals(partial(self._ask_leader, _RENEW), self._renew_alone)
-        self.renewed = 0  # renewals made here since the start
+        self.renewed = 0  # renewals that this member has served as leader since the process started
         replica.register_call(_RENEW, self._serve_renewals)
         replica.register_call(_KEEP_ALIVE, self._serve_keep_alive)
         replica.register_call(_TIME_TO_LIVE, self._serve_time_to_live)
 
     @property
     def expired(self) -> int:
-        """How many leases this member has found to be over, leading, since the start."""
+        """The number of leases that this member has expired as leader since the process started."""
         return self._expiry.expired
 
     @property
     def count(self) -> int:
-        """How many leases there are. Raises NotLeader: only who leads knows."""
+        """The number of existing leases. Raises NotLeader on any member but the leader."""
         if not self._replica.is_leader:
             raise errors.NotLeader
         return len(self._lessor)
 
     async def run(self) -> None:
-        """Take renewals to the leader, and expire leases while this member leads."""
+        """Forward renewals to the leader, and expire leases while this member is the leader."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._expiry.run())
             group.create_task(self._renewals.run())
@@ -393,10 +399,10 @@ class LeaseService:
     async def grant(
         self, request: rpc_pb2.LeaseGrantRequest, caller: Caller | None = None
     ) -> rpc_pb2.LeaseGrantResponse:
-        """Create a lease; durable on a quorum when answered.
+        """Create a lease. The response means that it is durable on a quorum.
 
-        Id 0 lets the server pick one; a TTL below the minimum is raised and the answer tells
-        (etcd behaviour). Raises LeaseTtlTooLarge or LeaseExists.
+        For an id of 0 the server chooses one. A TTL below the minimum is increased, and the
+        response has the granted TTL (etcd behaviour). Raises LeaseTtlTooLarge or LeaseExists.
         """
         if request.TTL > MAX_TTL_S:
             raise errors.LeaseTtlTooLarge
@@ -407,16 +413,17 @@ class LeaseService:
     async def revoke(
         self, request: rpc_pb2.LeaseRevokeRequest, caller: Caller | None = None
     ) -> rpc_pb2.LeaseRevokeResponse:
-        """End a lease and delete its keys in one revision. Raises LeaseNotFound."""
+        """Revoke a lease and delete its keys in one revision. Raises LeaseNotFound."""
         return await self._tables.revoke(request, caller)
 
     async def keep_alive(
         self, request: rpc_pb2.LeaseKeepAliveRequest, caller: Caller | None = None
     ) -> rpc_pb2.LeaseKeepAliveResponse:
-        """Renew a lease; a TTL of 0 in the answer says that it is gone.
+        """Renew a lease. A TTL of 0 in the response means that the lease no longer exists.
 
-        The header is taken before the renewal, so that no answer is later than the revoke. An
-        expired lease is answered once its revoke is applied. Raises RequestTimeout.
+        The header's revision is sampled before the renewal, so a successful response never has a
+        revision later than the lease's revocation. For an expired lease the response waits until
+        the revocation is applied. Raises RequestTimeout.
         """
         await self._tables.permit_renewal(request.ID, caller)
         revision = self._tables.machine.revision
@@ -425,10 +432,11 @@ class LeaseService:
         return rpc_pb2.LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_s)
 
     def renewal(self, lease: int) -> tuple[int, asyncio.Future[int]] | None:
-        """Do as ``keep_alive``, for many that do not need a task each.
+        """Start a renewal like ``keep_alive``, but without needing a task for each lease.
 
-        Return the header's revision, and the TTL that will follow, which others may wait for too.
-        None while there are users, who have to be judged.
+        Returns the revision for the response header and a future for the TTL, which other callers
+        may share. Returns None if authentication is on, because the caller must then be authorized
+        by ``keep_alive``.
         """
         if not self._tables.machine.auth.is_off:
             return None
@@ -442,7 +450,7 @@ class LeaseService:
     async def time_to_live(
         self, request: rpc_pb2.LeaseTimeToLiveRequest, caller: Caller | None = None
     ) -> rpc_pb2.LeaseTimeToLiveResponse:
-        """Tell the seconds left of a lease, -1 if there is none. Raises RequestTimeout."""
+        """Return a lease's remaining TTL in seconds, -1 if it is unknown. Raises RequestTimeout."""
         answer = await self._ask_leader(_TIME_TO_LIVE, request.SerializeToString())
         response = rpc_pb2.LeaseTimeToLiveResponse.FromString(answer)
         await self._tables.permit_sight(response.keys, caller)
@@ -451,12 +459,12 @@ class LeaseService:
 
     async def leases(
         self,
-        request: rpc_pb2.LeaseLeasesRequest,  # noqa: ARG002 (every handler has one)
+        request: rpc_pb2.LeaseLeasesRequest,  # noqa: ARG002 (all handlers take the request)
         caller: Caller | None = None,
     ) -> rpc_pb2.LeaseLeasesResponse:
-        """List the leases committed on this member; not linearizable.
+        """List the leases that are committed on this member. The read is not linearizable.
 
-        What ends next comes first on the leader (etcd behaviour); others order them by id.
+        The leader orders them by remaining TTL (etcd behaviour); other members order them by id.
         """
         await self._tables.permit_list(caller)
         known = await self._replica.read_gated(self._tables.load)
@@ -468,7 +476,9 @@ class LeaseService:
         return response
 
     async def _ask_leader(self, method: str, payload: bytes) -> bytes:
-        """Ask whoever leads, again while leadership is moving: renewing twice does no harm."""
+        """Send a peer call to the leader, retrying during a leader change; the calls are
+        idempotent.
+        """
         try:
             async with asyncio.timeout(self._timeout_s):
                 while True:
@@ -480,9 +490,10 @@ class LeaseService:
             raise errors.RequestTimeout from None
 
     async def _serve_renewals(self, payload: bytes) -> bytes:
-        """Renew many leases; one whose revoke is under way has to wait for it by itself."""
+        """Serve a batch of renewals on the leader. An expired lease gets ``RENEW_INDIVIDUALLY``."""
         asked = decode(payload)
-        for lease in asked:  # what has come in time does not end while this member looks around
+        # Renew first, so that no lease expires while leadership is being confirmed.
+        for lease in asked:
             self._lessor.renew(lease, self._now_s())
         await self._lead()
         now_s = self._now_s()
@@ -516,7 +527,7 @@ class LeaseService:
         return response.SerializeToString()
 
     async def _lead(self) -> None:
-        """Return when this member surely leads and knows all leases; raise NotLeader otherwise."""
+        """Confirm leadership and wait until all leases are loaded. Raises NotLeader."""
         if not self._replica.is_leader:
             raise errors.NotLeader
         await self._replica.barrier()
@@ -524,7 +535,7 @@ class LeaseService:
 
 
 class LeaseTimes:
-    """The TTLs of the leases that are granted; of a great many at once not all are told."""
+    """A histogram of the TTLs of granted leases. It may miss batches with very many grants."""
 
     def __init__(self, machine: EtcdMachine) -> None:
         self.ttl_s = Histogram(_TTL_S)

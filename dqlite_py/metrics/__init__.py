@@ -1,1 +1,1 @@
-"""The series that this program shows to Prometheus."""
+"""The Prometheus metrics that the server exports."""

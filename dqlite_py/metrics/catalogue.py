@@ -1,7 +1,7 @@
-"""Every series that this program can show, under etcd's name where one exists.
+"""The definitions of all exported metrics, under etcd's names where etcd has the metric.
 
-Types and labels are etcd's, gauges that end in ``_total`` included: dashboards are written for
-them. docs/metrics.md, which is generated from this table, says what stands behind each.
+Types and labels match etcd's, including gauges whose names end in ``_total``, because existing
+dashboards depend on them. docs/metrics.md is generated from this table.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ GAUGE, COUNTER, HISTOGRAM = "gauge", "counter", "histogram"
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """One family; ``labels`` are the names of its labels."""
+    """The definition of one Prometheus metric: its type, help text and label names."""
 
     kind: str
     documentation: str
@@ -182,7 +182,7 @@ _PROCESS: dict[str, Series] = {
     "os_fd_limit": Series(GAUGE, "Most file descriptors that this process may open."),
 }
 
-# What etcd has no name for.
+# Metrics that etcd does not have.
 _OWN: dict[str, Series] = {
     "dqlite_apply_duration_seconds": Series(
         HISTOGRAM, "Seconds that applying a run of committed entries took."

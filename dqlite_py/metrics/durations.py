@@ -1,32 +1,33 @@
-"""Histograms that cost little to fill: plain numbers, added up when somebody scrapes."""
+"""A histogram with cheap observations; the cumulative buckets are computed only at a scrape."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
 
-# Upper bounds in seconds: etcd's powers of two from one millisecond on.
+# Bucket upper bounds in seconds, as in etcd: powers of two, starting at one millisecond.
 SECONDS = tuple(0.001 * 2**power for power in range(14))
-# For what takes as long as a database is large: from a tenth of a second on (etcd behaviour).
+# For operations whose duration grows with the database: starting at 0.1 s, as in etcd.
 LONG_SECONDS = tuple(0.1 * 2**power for power in range(13))
 
 
 class Histogram:
-    """Observations by upper bound. ``observe`` from one thread at a time; any may read."""
+    """Counts observations in buckets. One thread at a time may observe; any thread may read."""
 
     __slots__ = ("bounds", "counts", "total")
 
     def __init__(self, bounds: Sequence[float] = SECONDS) -> None:
         self.bounds = tuple(bounds)
-        self.counts = [0] * (len(self.bounds) + 1)  # the last: above every bound
-        self.total = 0.0  # of everything observed
+        # The last bucket is for values above every bound.
+        self.counts = [0] * (len(self.bounds) + 1)
+        self.total = 0.0  # sum of all observed values
 
     def observe(self, value: float) -> None:
-        """Take one observation; a bound belongs to the bucket below it."""
+        """Record one value in the first bucket whose upper bound is at least that value."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
 
     @property
     def count(self) -> int:
-        """Return how many were observed."""
+        """The number of values observed so far."""
         return sum(self.counts)

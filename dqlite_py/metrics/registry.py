@@ -1,8 +1,8 @@
-"""The series of one server: what its parts count in plain numbers, put into words at a scrape.
+"""The metrics registry of one server, which reads the components' counters at each scrape.
 
-Nobody counts for Prometheus. The parts keep numbers of their own, the composition root says which
-is which series of ``catalogue.SERIES``, and they are read on the event loop when somebody asks. A
-series that nobody has bound is not shown, because a made-up zero is worse than none.
+Components know nothing about Prometheus and keep plain counters. At startup the server binds each
+counter to a name in ``catalogue.METRIC_FAMILIES``, and a scrape reads them on the event loop. A
+metric that is not bound is omitted, because a made-up zero would be misleading.
 """
 
 from __future__ import annotations
@@ -19,29 +19,31 @@ CONTENT_TYPE = "text/plain; version=1.0.0; charset=utf-8"
 
 Value = float | Histogram
 Values = Value | Mapping[tuple[str, ...], Value]
-"""What a series has: one value, or one for each set of values of its labels, in their order."""
+"""The current value of a metric, or a mapping from tuples of label values to values."""
 
 
 class Metrics:
-    """The series of one server. Event loop only."""
+    """Maps metric names to functions that return their values. Use it only on the event loop."""
 
     def __init__(self) -> None:
         self._aside = Aside(1)
         self._sources: dict[str, Callable[[], Values]] = {}
-        self.calls: Callable[[], Iterable[str]] = tuple  # the lines of their families
+        # Returns the formatted lines of the gRPC metrics.
+        self.calls: Callable[[], Iterable[str]] = tuple
 
     def show(self, **sources: Callable[[], Values]) -> None:
-        """Show series of ``SERIES`` by their names; each source is called at every scrape.
+        """Bind metric names from ``METRIC_FAMILIES`` to functions that are called at every scrape.
 
-        A DqliteError of a source leaves its series out of that scrape: it can not be known now.
+        If a function raises DqliteError, its value is unknown and the metric is omitted from that
+        scrape.
         """
         assert sources.keys() <= SERIES.keys(), sources.keys() - SERIES.keys()
         self._sources.update(sources)
 
     def number(self, name: str) -> float | None:
-        """Return what Prometheus would sum up as ``name``; None if it is not known now.
+        """Return a metric's value summed over all its labels, or None if it is currently unknown.
 
-        A histogram has ``_sum`` and ``_count``.
+        For a histogram, append ``_sum`` or ``_count`` to the name.
         """
         family, _, part = name.rpartition("_")
         source = self._sources.get(name, self._sources.get(family))
@@ -55,7 +57,7 @@ class Metrics:
         return sum(_part(one, part) if isinstance(one, Histogram) else one for one in values)
 
     async def exposition(self) -> bytes:
-        """Return all series in Prometheus' text format."""
+        """Return all metrics in the Prometheus text format, as the body of a scrape response."""
         process = await self._aside.run(_of_process)
         lines = [line for name in sorted(self._sources) for line in self._family(name)]
         lines.extend(self.calls())
@@ -89,9 +91,9 @@ def _part(observed: Histogram, part: str) -> float:
 
 
 def _of_process() -> bytes:
-    """Return what Prometheus' client libraries tell of every process.
+    """Return the standard ``process_*`` metrics from the Prometheus client library.
 
-    The library is loaded by the first scrape, beside the event loop: a start has no time for it.
+    The library is imported on a worker thread at the first scrape, to keep startup fast.
     """
     from prometheus_client import CollectorRegistry, ProcessCollector
     from prometheus_client.exposition import generate_latest

@@ -1,8 +1,8 @@
-"""Prometheus' text format, version 0.0.4.
+"""A writer for the Prometheus text exposition format, version 0.0.4.
 
-The client library can not write etcd's names: it ends every counter with ``_total``, and etcd has
-counters without and gauges with it. It would also cost ten times as much for the series of calls,
-which are many and of which only the last number changes.
+The official client library cannot produce etcd's names: it appends ``_total`` to every counter, and
+etcd has counters without that suffix and gauges with it. The library would also be ten times slower
+for the many gRPC metrics, in whose lines only the value changes.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ Labels = Sequence[tuple[str, str]]
 
 
 def head(name: str, kind: str, documentation: str) -> str:
-    """Return the two lines that begin a family."""
+    """Return the HELP and TYPE lines that start a metric family."""
     text = documentation.replace("\\", "\\\\").replace("\n", "\\n")
     return f"# HELP {name} {text}\n# TYPE {name} {kind}\n"
 
 
 def labelled(labels: Labels) -> str:
-    """Return labels in braces, nothing if there are none."""
+    """Format label pairs in braces, or return an empty string if there are none."""
     if not labels:
         return ""
     return "{" + ",".join(f'{name}="{_escaped(value)}"' for name, value in labels) + "}"
 
 
 def sample(name: str, labels: Labels, value: float) -> str:
-    """Return one line."""
+    """Format one sample as a line: the metric name, its labels and its value."""
     return f"{name}{labelled(labels)} {number(value)}\n"
 
 
 def histogram(name: str, labels: Labels, observed: Histogram) -> Iterator[str]:
-    """Yield the lines of one histogram."""
+    """Yield the cumulative ``_bucket``, ``_sum`` and ``_count`` lines of a histogram."""
     seen = 0
-    counts = list(observed.counts)  # what another thread adds meanwhile comes with the next scrape
+    counts = list(observed.counts)  # a copy, because another thread may be observing
     for bound, count in zip((*observed.bounds, float("inf")), counts, strict=True):
         seen += count
         yield sample(f"{name}_bucket", (*labels, ("le", number(bound))), seen)
@@ -44,7 +44,7 @@ def histogram(name: str, labels: Labels, observed: Histogram) -> Iterator[str]:
 
 
 def number(value: float) -> str:
-    """Return a number as Go writes it: 5, 0.001, +Inf."""
+    """Format a number as Go's Prometheus client does, for example 5, 0.001 or +Inf."""
     if value == float("inf"):
         return "+Inf"
     whole = int(value)

@@ -1,1 +1,1 @@
-"""Watch: history and live events to many watchers with bounded memory."""
+"""etcd's Watch service: delivers past and new events to many watchers with bounded memory."""

@@ -1,4 +1,4 @@
-"""What watchers are told, from the tables: the changes between two revisions, in order."""
+"""Reads watch events from the key history, in revision order, and encodes them as protobuf."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from dqlite_py.pb import kv_pb2
 from dqlite_py.replica.contract import Session
 
 REVISIONS_PER_CHUNK = 1000  # etcd behaviour: distinct revisions in one catch-up response
-CHUNK_BYTES = 1024 * 1024  # a chunk ends with the revision that passes this
-REVISIONS_PER_SCAN = 10_000  # looked through in one read, however few of them match
-FIRST_TOGETHER = 64  # changes that SQLite encodes as one value, until their size is known
+CHUNK_BYTES = 1024 * 1024  # a chunk ends with the revision that exceeds this size
+REVISIONS_PER_SCAN = 10_000  # limit for one read, however few revisions match the watch
+FIRST_TOGETHER = 64  # events in the first bulk query, before their size is known
 MOST_TOGETHER = 256
-USUAL_BYTES = 1024  # of a change, until then
+USUAL_BYTES = 1024  # size estimate for the first bulk query
 
-# What a read may raise and the next one not: the database is rolled back, or replaced by a snapshot
-# that may be newer than what this member has heard of, or much is written or read.
+# Errors after which a retry may succeed: the database is being rolled back, is being replaced by a
+# snapshot that the state machine has not seen yet, or is overloaded.
 TRANSIENT = (Compacted, NoLeader, ReadInterrupted, ReadOvertaken, TooManyRequests)
 RETRY_S = 0.01
 
@@ -41,17 +41,17 @@ _FROM = f"{_COLUMNS} WHERE id>=? AND id<? AND +key>=? ORDER BY id"
 _PREVIOUS = f"{_COLUMNS} WHERE key=? AND id<? ORDER BY id DESC LIMIT 1"
 _FIRST_KEY = b"\x00"
 
-_new = tuple.__new__  # makes a named tuple in half the time that its own call takes
+_new = tuple.__new__  # creates a named tuple in half the time of its constructor
 PUT, DELETE = int(kv_pb2.Event.PUT), int(kv_pb2.Event.DELETE)
 HEADER = b"\x0a"  # tag of field 1 of a WatchResponse
-_EVENT = b"\x5a"  # of field 11
-_DELETION = b"\x08\x01"  # field 1 of an Event, its type, which a put leaves out
+_EVENT = b"\x5a"  # tag of field 11 of a WatchResponse
+_DELETION = b"\x08\x01"  # field 1 of an Event, the type, which is omitted for a put
 _KV = b"\x12"  # tag of field 2 of an Event
-_PREV_KV = b"\x1a"  # of field 3
+_PREV_KV = b"\x1a"  # tag of field 3 of an Event
 
 
 class Stored(NamedTuple):
-    """A change as the tables have it; ``pair`` is the KeyValue of its event, encoded."""
+    """One change of a key as read from the history, with its KeyValue already serialized."""
 
     key: bytes
     revision: int
@@ -61,23 +61,24 @@ class Stored(NamedTuple):
 
 
 class Interest(NamedTuple):
-    """Which changes to read: an interval of keys, what to leave out, what to add."""
+    """The events that a watcher wants: a key range, excluded event types, and previous values."""
 
     key: bytes
     range_end: bytes
-    left_out: frozenset[int] = frozenset()  # types of events
+    left_out: frozenset[int] = frozenset()
     previous: bool = False
 
 
 class History:
-    """Reads the history that is still there; any thread."""
+    """Queries the key history that has not been compacted. It is stateless and thread-safe."""
 
     def floor(self, session: Session, first: int) -> int:
-        """Return the revision below which the session's snapshot may lack changes.
+        """Return the revision below which compaction may have deleted rows in this session's
+        snapshot.
 
-        Raises Compacted if ``first``, where somebody is about to read, is below it. A step of a
-        compaction deletes rows in the very transaction that raises the floor, so the answer holds
-        for the rest of a read transaction.
+        Raises Compacted if ``first``, the revision at which the caller wants to start, is below it.
+        Compaction advances this value in the same transaction that deletes rows, so the result
+        holds for the rest of the read transaction.
         """
         started = store.get_meta(session, store.COMPACT_STARTED, store.NEVER_COMPACTED)
         if first < started:
@@ -87,11 +88,13 @@ class History:
     def changes(
         self, session: Session, key: bytes, range_end: bytes, first: int, last: int
     ) -> Iterable[Stored]:
-        """Return, lazily and in order, the changes of an interval from revision first to last.
+        """Return the events of a key range from revision ``first`` to ``last``, lazily and in
+        order.
 
-        Both ends are inclusive; ``last`` must have been committed on this member before the
-        session's transaction began. The caller has asked for the floor before. ``range_end`` is as
-        in a range request. A deletion's pair has only its key and revision.
+        Both ends are inclusive. ``last`` must have been committed on this member before the
+        session's transaction began, and the caller must have checked ``oldest_complete_revision``.
+        ``range_end`` is as in a range request. The KeyValue of a delete event has only the key and
+        the revision.
         """
         start, end = first << MAIN_SHIFT, (last + 1) << MAIN_SHIFT
         if not range_end:
@@ -105,18 +108,19 @@ class History:
     def encoded(
         self, session: Session, interest: Interest, first_id: int, end_id: int, limit: int
     ) -> Changes | None:
-        """Return the next changes of a range as fields of a WatchResponse, by ids of rows.
+        """Return a key range's next events between two row ids, encoded in bulk by SQLite.
 
-        None if they are for ``changes``, because one is large or rare.
+        Returns None if a row is too large or unusual for that; the caller then uses
+        ``read_events``.
         """
         return plain_rows.events(
             session, (interest.key, interest.range_end), first_id, end_id, limit=limit
         )
 
     def previous(self, session: Session, key: bytes, revision: int) -> kv_pb2.KeyValue | None:
-        """Return ``key`` as it was just before ``revision``, or None if it was absent.
+        """Return the KeyValue of ``key`` just before ``revision``, or None if the key was absent.
 
-        None also where compaction has taken the predecessor away (etcd behaviour).
+        The result is also None if compaction has deleted that version (etcd behaviour).
         """
         row = store.first(session, _PREVIOUS, (key, revision << MAIN_SHIFT))
         if row is None or row[0] & TOMBSTONE:
@@ -135,16 +139,17 @@ def _stored(row: tuple[Any, ...]) -> Stored:
 
 
 def field(tag: bytes, data: bytes) -> bytes:
-    """Return a protobuf field that holds a message: its tag, the length as a varint, the bytes.
+    """Wrap a serialized message as a protobuf field: the tag, the length as a varint, the bytes.
 
-    Put together by hand, because protobuf copies a message to nest it, at several times the cost.
+    This is done by hand because protobuf copies a message to nest it, which costs several times as
+    much.
     """
     return headed(tag, len(data)) + data
 
 
 @cache
 def _put_heads() -> tuple[bytes, ...]:
-    """Return what stands before a pair that was put, by its size in bytes."""
+    """Build a table of the bytes that precede the KeyValue in a put event, indexed by its size."""
     return tuple(
         headed(_EVENT, 1 + len(length) + size_bytes) + _KV + length
         for size_bytes, length in enumerate(SHORT)
@@ -152,9 +157,9 @@ def _put_heads() -> tuple[bytes, ...]:
 
 
 def _event(kind: int, encoded: bytes, previous: bytes = b"") -> bytes:
-    """Return the event of an encoded pair as a field of a WatchResponse, copied once."""
+    """Wrap a serialized KeyValue as an ``events`` field of a WatchResponse, with a single copy."""
     size_bytes = len(encoded)
-    if kind == PUT and not previous and size_bytes < SHORT_LIMIT:  # nearly all
+    if kind == PUT and not previous and size_bytes < SHORT_LIMIT:  # the common case
         return _put_heads()[size_bytes] + encoded
     head = headed(_KV, size_bytes)
     if kind == DELETE:
@@ -165,17 +170,17 @@ def _event(kind: int, encoded: bytes, previous: bytes = b"") -> bytes:
 
 
 class Change(NamedTuple):
-    """One event, serialised once for all watchers. The bytes are fields of a WatchResponse."""
+    """One event, serialized once as a WatchResponse field and shared by all watchers."""
 
     revision: int
     key: bytes
     type: int
     plain: bytes
-    full: bytes | None  # with the previous pair, if previous pairs were asked for
+    full: bytes | None  # None unless previous values were requested
 
 
 class Chunk(NamedTuple):
-    """The changes of whole revisions; all history below ``next_revision`` has been looked at."""
+    """The events of consecutive complete revisions. The next read starts at ``next_revision``."""
 
     changes: list[Change]
     next_revision: int
@@ -189,11 +194,11 @@ def read_chunk(
     most_bytes: int,
     told_from: int,
 ) -> Chunk:
-    """Read the changes of a span of revisions, both ends inclusive, until the chunk is full.
+    """Read the events of the inclusive revision range ``span``, until the chunk is full.
 
-    A revision is never split, so that a chunk is larger than ``most_bytes`` by one revision at
-    most. What a key was below ``told_from`` is not told. Raises Compacted if the history at the
-    start is gone.
+    A revision is never split, so the chunk can exceed ``max_bytes`` by one revision. Events at or
+    below ``prev_kv_floor`` get no previous value. Raises Compacted if the start of the range has
+    been compacted.
     """
     first, last = span[0], min(span[1], span[0] + REVISIONS_PER_SCAN - 1)
     told_from = max(told_from, history.floor(session, first))
@@ -219,9 +224,9 @@ def read_chunk(
     return Chunk(changes, last + 1)
 
 
-# --- for those who were behind --------------------------------------------------------------------
+# --- bulk reads for watchers that are catching up -------------------------------------------------
 class Told(NamedTuple):
-    """The changes of whole revisions as fields of a WatchResponse; see ``Chunk``."""
+    """Like ``EventChunk``, but with all events in one byte string of WatchResponse fields."""
 
     events: int
     fields: bytes
@@ -231,9 +236,9 @@ class Told(NamedTuple):
 def read_told(
     session: Session, history: History, interest: Interest, span: tuple[int, int], most_bytes: int
 ) -> Told:
-    """Read as ``read_chunk`` does for whoever wants every event of a range and nothing else.
+    """Read a chunk like ``read_event_chunk``, for a range watcher without filters or options.
 
-    SQLite encodes them if it can, which takes half the time and lets other threads run.
+    Where possible SQLite encodes the events, which takes half the time and releases the GIL.
     """
     first, last = span[0], min(span[1], span[0] + REVISIONS_PER_SCAN - 1)
     history.floor(session, first)
@@ -250,11 +255,12 @@ def read_told(
         parts.append(found.data)
         events += found.rows
         size += len(found.data)
-        reached = (found.next_id - 1) >> MAIN_SHIFT  # the revision of the last one
+        reached = (found.next_id - 1) >> MAIN_SHIFT  # the revision of the last event read
         revisions += min(found.rows, reached - (next_id >> MAIN_SHIFT) + 1)
         next_id = found.next_id
         if size >= most_bytes or revisions >= REVISIONS_PER_CHUNK:
-            end_id = min(end_id, (reached + 1) << MAIN_SHIFT)  # for none is split
+            # Finish this revision, which must not be split.
+            end_id = min(end_id, (reached + 1) << MAIN_SHIFT)
             limit = MOST_TOGETHER
         elif events:
             fitting = (most_bytes - size) * events // size + 1

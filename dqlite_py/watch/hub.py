@@ -1,9 +1,9 @@
-"""Hands the store's changes to everyone who watches, on any member (etcd behaviour).
+"""The watch hub, which delivers committed changes to all watchers on one member.
 
-The hub reads each new revision once from the database, finds the watchers whose interval it
-touches, and queues the response on their streams. A watcher whose stream has no room is detached
-and catches up from the database later, so nobody waits for the slowest client and memory does not
-grow with lag.
+The hub reads each new revision from the database once, finds the watchers whose ranges match, and
+queues responses on their streams. If a stream's queue is full, its watcher becomes unsynced and
+later catches up from the database. A slow client therefore delays no other client, and memory does
+not grow with its lag.
 """
 
 from __future__ import annotations
@@ -47,27 +47,30 @@ from dqlite_py.watch.stream import (
 
 T = TypeVar("T")
 
-INLINE_REVISIONS = 32  # so few new revisions are read on the event loop
-JITTER = 0.1  # of the progress interval (etcd behaviour)
-TICKS = 16  # parts of the progress interval; streams of one part are notified together
-STREAMS_PER_STEP = 64  # notified without letting others run
+INLINE_REVISIONS = 32  # fewer revisions than this are read on the event loop
+JITTER = 0.1  # fraction of the progress interval (etcd behaviour)
+TICKS = 16  # slots per progress interval; the streams of one slot are notified together
+STREAMS_PER_STEP = 64  # streams notified before yielding to the event loop
 
 
 @dataclass(frozen=True, slots=True)
 class WatchLimits:
-    """Bounds and intervals of watching; the defaults are etcd's where etcd has one."""
+    """Memory limits and intervals of the watch service. Defaults are etcd's where etcd has one."""
 
     progress_interval_s: float = 600.0
     fragment_bytes: int = 1_572_864 + 512 * 1024
-    queued_bytes: int = 64 * 1024 * 1024  # over all streams, divided among them
+    queued_bytes: int = 64 * 1024 * 1024  # total for all streams, divided evenly among them
     stream_min_bytes: int = 4 * 1024
     stream_max_bytes: int = 4 * 1024 * 1024
-    watchers_bytes: int = 256 * 1024 * 1024  # over all streams; more watchers are refused
+    watchers_bytes: int = 256 * 1024 * 1024  # total for all streams; further watchers are refused
     catch_up_workers: int = 4
 
 
 class WatchHub:
-    """One per member. ``run`` must be running for anything but answers to be sent."""
+    """Delivers events to all watch streams of one member.
+
+    ``run`` must be running for events and periodic progress notifications to be sent.
+    """
 
     def __init__(
         self,
@@ -83,39 +86,42 @@ class WatchHub:
         self.limits = limits
         self._random = random
         self._index: SpanIndex[Watcher] = SpanIndex()
-        self._previous_wanted = 0  # synced watchers that want previous pairs
+        self._previous_wanted = 0  # number of synced watchers that want previous values
         self._streams: dict[WatchStream, None] = {}
         self._parts: list[dict[WatchStream, None]] = [{} for _ in range(TICKS)]
-        self._ticked = 0  # the part notified last
-        self._progress_wanted: dict[WatchStream, int] = {}  # once this revision is delivered
-        self.delivered = machine.revision  # attached watchers have been given all up to this
+        self._ticked = 0  # the slot that was notified last
+        # Stream -> revision that must be delivered first.
+        self._progress_wanted: dict[WatchStream, int] = {}
+        self.delivered = machine.revision  # synced watchers have been sent all events up to here
         self._news = asyncio.Event()
-        self._resting = False  # all is delivered
-        self._ready: deque[WatchStream] = deque()  # each stream at most once
-        self._work = asyncio.Semaphore(0)  # counts ``_ready``
+        self._resting = False  # every committed revision has been delivered
+        # Streams that wait for a catch-up worker, each at most once.
+        self._ready: deque[WatchStream] = deque()
+        self._work = asyncio.Semaphore(0)  # counts the entries of ``_ready``
         self._head = rpc.ResponseHeader()
-        self._header = b""  # serialised, as a field of a WatchResponse
+        self._header = b""  # ``_head``, serialized as a field of a WatchResponse
         self._stopped = False
-        self._judged = asyncio.Event()  # every watcher, since rights have last changed
+        # Cleared from a change of permissions until all watchers are checked again.
+        self._judged = asyncio.Event()
         self._judged.set()
         self._changes_of_rights = 0
-        self.share = Share(limits.stream_max_bytes)  # of each stream
+        self.share = Share(limits.stream_max_bytes)  # shared by the outboxes of all streams
         self.fragment_bytes = limits.fragment_bytes
         self.most_watchers_bytes = limits.watchers_bytes
-        self.watchers_bytes = 0  # of all streams' watchers
+        self.watchers_bytes = 0  # estimated memory of the watchers of all streams
         self.events_total = 0
         self.left_behind_total = 0
 
-    # --- what the server uses ------------------------------------------------------------------
+    # --- used by the server -----------------------------------------------------------------------
     def advanced(self, _revision: int) -> None:
-        """The store's committed revision has moved; event loop only."""
+        """Notify the hub that the committed revision has advanced. Call it on the event loop."""
         if self._resting and not self._index.size and not self._progress_wanted:
-            self.delivered = self.machine.revision  # nobody to tell: no need for a task
+            self.delivered = self.machine.revision  # no watchers, so do not wake the task
         else:
             self._news.set()
 
     async def run(self) -> None:
-        """Distribute changes until cancelled; then every open stream ends with ServerStopped."""
+        """Deliver events until cancelled, then end every open stream with ServerStopped."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._distribute_news())
@@ -133,19 +139,19 @@ class WatchHub:
         send: Send,
         refusal: Refusal = nothing_refused,
     ) -> None:
-        """Serve one client's stream; ``send`` takes serialised WatchResponses, in order.
+        """Serve one client's watch stream, passing serialized WatchResponses to ``send`` in order.
 
-        It is given one, or a list of several, and returns when the transport has taken them: a slow
-        one delays only its own stream. ``refusal`` is asked before a watcher is created; a reason
-        that is not empty is told to the client as the cancel reason (etcd behaviour). Raises
-        ServerStopped when the hub stops, or what the replica raised while reading.
+        ``send`` gets one response or a list, and returns when the transport has accepted them; a
+        slow transport delays only its own stream. ``authorize`` is called before a watcher is
+        created. If it returns a non-empty string, the client gets that as the cancel reason (etcd
+        behaviour). Raises ServerStopped when the hub stops, or the replica's error if a read fails.
         """
         if self._stopped:
             raise ServerStopped
         stream = WatchStream(self, refusal)
         self._streams[stream] = None
         self._divide()
-        part = self._parts[self._ticked]  # its first notification is a whole interval away
+        part = self._parts[self._ticked]  # so that the first notification is a full interval away
         part[stream] = None
         try:
             await stream.serve(requests, send)
@@ -160,12 +166,15 @@ class WatchHub:
         self.share.limit_bytes = min(limits.stream_max_bytes, max(limits.stream_min_bytes, share))
 
     def hold(self) -> None:
-        """Rights have changed: hand out nothing newer until `judge_again` has ended."""
+        """Stop delivering events after a change of permissions, until watchers are reauthorized."""
         self._changes_of_rights += 1
         self._judged.clear()
 
     async def judge_again(self) -> None:
-        """Cancel the watchers that would be refused now, with the reason (better than etcd)."""
+        """Cancel the watchers that have lost their permission, then resume delivering events.
+
+        etcd checks permissions only when a watcher is created.
+        """
         changes = self._changes_of_rights
         for stream in list(self._streams):
             stream.judge_again()
@@ -174,32 +183,33 @@ class WatchHub:
             self._judged.set()
 
     async def _all_judged(self) -> None:
-        while not self._judged.is_set():  # again: it may be cleared before the waiter runs
+        # A loop: the event may be cleared again before this task runs.
+        while not self._judged.is_set():
             await self._judged.wait()
 
     @property
     def stream_count(self) -> int:
-        """Open streams."""
+        """The number of open watch streams."""
         return len(self._streams)
 
     @property
     def synced_count(self) -> int:
-        """Watchers that get new revisions as they come."""
+        """The number of synced watchers, which receive new revisions as they are committed."""
         return self._index.size
 
     @property
     def behind_count(self) -> int:
-        """Watchers that are catching up."""
+        """The number of unsynced watchers, which are catching up from the database."""
         return sum(stream.behind_count for stream in self._streams)
 
     @property
     def queued_bytes(self) -> int:
-        """Bytes of responses that the transport has not taken yet, over all streams."""
+        """The total size of the responses that all streams have queued for their transports."""
         return sum(stream.queued_bytes for stream in self._streams)
 
-    # --- what streams use ----------------------------------------------------------------------
+    # --- used by streams --------------------------------------------------------------------------
     def header(self, revision: int) -> bytes:
-        """Return a response header of this member as a field of a WatchResponse."""
+        """Return this member's response header for ``revision`` as a WatchResponse field."""
         head, term = self._head, self._replica.term
         if not self._header or head.revision != revision or head.raft_term != term:
             if not head.member_id:
@@ -211,13 +221,15 @@ class WatchHub:
     async def read(
         self, interest: Interest, first: int, last: int, most_bytes: int, *, past: bool
     ) -> Chunk:
-        """Read the changes of revisions ``first`` to ``last`` until the chunk is full.
+        """Read the events of revisions ``first`` to ``last``, until the chunk is full.
 
-        The last few revisions are read on the event loop: during a read elsewhere new ones would be
-        delivered to the others, and under constant writes a watcher would never catch up. With
-        ``past`` it is for one who was behind, who is not told what a key was below the compact
-        revision, even if it is there. From those who are up to date a compaction takes nothing as
-        long as its rows are there (etcd behaviour: it hands out events before it compacts).
+        The last few revisions are read on the event loop. During a read on a thread, more revisions
+        would be delivered to the synced watchers, so under constant writes an unsynced watcher
+        would never catch up.
+
+        With ``catching_up``, previous values from below the compact revision are omitted even if
+        their rows still exist. Synced watchers get them as long as the rows exist, because etcd
+        delivers events before it compacts.
         """
         machine = self.machine
 
@@ -229,7 +241,7 @@ class WatchHub:
         return await self._read(query, last - first)
 
     async def read_told(self, interest: Interest, first: int, last: int, most_bytes: int) -> Told:
-        """Like ``read`` for one who was behind: see ``history.read_told``."""
+        """Read events like ``read_events`` for an unsynced watcher, encoded as one byte string."""
 
         def query(session: Session) -> Told:
             return read_told(session, self._history, interest, (first, last), most_bytes)
@@ -242,7 +254,7 @@ class WatchHub:
         return await self._replica.read(query)
 
     def attach(self, watcher: Watcher) -> None:
-        """Give ``watcher`` new revisions as they come; it must be owed none already delivered."""
+        """Start delivering new revisions to ``watcher``, which must have caught up completely."""
         assert watcher.next_revision > self.delivered
         assert not watcher.synced
         watcher.synced = True
@@ -250,18 +262,18 @@ class WatchHub:
         self._index.add(watcher.key, watcher.range_end, watcher)
 
     def detach(self, watcher: Watcher) -> None:
-        """Give ``watcher`` nothing any more."""
+        """Stop delivering new revisions to a synced watcher."""
         watcher.synced = False
         self._previous_wanted -= watcher.interest.previous
         self._index.remove(watcher.key, watcher.range_end, watcher)
 
     def schedule(self, stream: WatchStream) -> None:
-        """Let a worker call ``stream.catch_up`` once, after those already waiting."""
+        """Queue ``stream`` for one call of its ``catch_up`` method by a worker task."""
         self._ready.append(stream)
         self._work.release()
 
     def want_progress(self, stream: WatchStream) -> None:
-        """Call ``stream.answer_progress`` as soon as the revision of now is delivered."""
+        """Make ``stream`` send a progress response as soon as the current revision is delivered."""
         if self.delivered == self.machine.revision:
             stream.answer_progress()
         else:
@@ -283,7 +295,7 @@ class WatchHub:
             self._resting = False
 
     def _answer_progress(self) -> None:
-        # Not only when nothing is left to deliver, which may never be under constant writes.
+        # Runs after every chunk, because under constant writes the hub may never become idle.
         wanted = self._progress_wanted
         for stream in [one for one, revision in wanted.items() if revision <= self.delivered]:
             del wanted[stream]
@@ -300,7 +312,7 @@ class WatchHub:
         except TRANSIENT:
             chunk = None
         if chunk is not None:
-            # Read whole, so it counts even if compaction has overtaken it meanwhile.
+            # The chunk was read completely, so it is valid even if it has been compacted since.
             self._hand_out(chunk)
         elif first < self.machine.compact_revision:
             self._leave_all_behind(first, last)
@@ -359,14 +371,14 @@ class WatchHub:
         watcher.stream.leave_behind(watcher)
 
     def _leave_all_behind(self, first: int, last: int) -> None:
-        # Compaction, or a snapshot installed here, took history that had not been handed out.
+        # A compaction or an installed snapshot has removed history that was not delivered yet.
         for watcher in self._index.watchers():
             if watcher.next_revision <= last:
                 self._leave_behind(watcher, first)
         self.delivered = last
 
     async def _catch_up(self) -> None:
-        ASKER.set(self)  # history takes long to read, and the server's short reads must not pay
+        ASKER.set(self)  # schedule these long reads as a separate client, to protect short reads
         while True:
             await self._work.acquire()
             await self._all_judged()

@@ -1,4 +1,4 @@
-"""Finds the watchers of a key: a dictionary for single keys, an interval tree for ranges."""
+"""An index of watchers: a dictionary for single keys and an interval tree for key ranges."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ W = TypeVar("W", bound=Hashable)
 
 
 class Span(Generic[W]):
-    """The watchers that share one interval; ``range_end`` is empty for a single key."""
+    """The watchers of one key range. ``range_end`` is empty for a single key."""
 
     __slots__ = ("key", "range_end", "watchers")
 
     def __init__(self, key: bytes, range_end: bytes) -> None:
         self.key = key
         self.range_end = range_end
-        self.watchers: dict[W, None] = {}  # a set that keeps its order, so that runs repeat
+        self.watchers: dict[W, None] = {}  # an ordered set, so that simulations are deterministic
 
     def reaches(self, key: bytes) -> bool:
-        """Tell whether ``key``, which is not below the span's own, is inside."""
+        """Return whether the group's range ends after ``key``. The range's start is not checked."""
         return self.range_end == FROM_KEY or key < self.range_end
 
 
 class SpanIndex(Generic[W]):
-    """Watchers by interval. Looking up a key costs O(log spans + matches).
+    """Finds the watchers whose range contains a key, in O(log groups + matches) time.
 
-    The tree is an array of spans sorted by key, read as an implicit balanced tree in which every
-    node knows the span that reaches farthest below it. It is built again after spans came or went:
-    lookups are frequent, new spans rare.
+    The interval tree is an array of groups sorted by start key, treated as an implicit balanced
+    tree. Each node records the group with the highest range end in its subtree. The tree is rebuilt
+    after groups are added or removed, because lookups are frequent and such changes are rare.
     """
 
     def __init__(self) -> None:
@@ -38,10 +38,10 @@ class SpanIndex(Generic[W]):
         self._ranges: dict[tuple[bytes, bytes], Span[W]] = {}
         self._sorted: list[Span[W]] | None = []
         self._farthest: list[Span[W]] = []
-        self.size = 0  # watchers
+        self.size = 0
 
     def add(self, key: bytes, range_end: bytes, watcher: W) -> None:
-        """Add ``watcher``, which must not be there yet."""
+        """Add a watcher of a key range. It must not be in the index yet."""
         if range_end:
             span = self._ranges.get((key, range_end))
             if span is None:
@@ -56,7 +56,7 @@ class SpanIndex(Generic[W]):
         self.size += 1
 
     def remove(self, key: bytes, range_end: bytes, watcher: W) -> None:
-        """Remove ``watcher``, which must be there."""
+        """Remove a watcher of a key range. It must be in the index."""
         span = self._ranges[key, range_end] if range_end else self._single[key]
         del span.watchers[watcher]
         self.size -= 1
@@ -68,7 +68,7 @@ class SpanIndex(Generic[W]):
                 del self._single[key]
 
     def matching(self, key: bytes) -> list[Span[W]]:
-        """Return every span that holds ``key``."""
+        """Return every group of watchers whose range contains ``key``."""
         single = self._single.get(key)
         found = [] if single is None else [single]
         if self._sorted is None:
@@ -78,7 +78,7 @@ class SpanIndex(Generic[W]):
         return found
 
     def watchers(self) -> list[W]:
-        """Return all watchers."""
+        """Return all watchers in the index."""
         spans = [*self._single.values(), *self._ranges.values()]
         return [watcher for span in spans for watcher in span.watchers]
 

@@ -1,4 +1,4 @@
-"""One client's watch stream: its requests, its watchers, and the order of what it is sent."""
+"""One client's watch stream: its requests, its watchers, and its ordered queue of responses."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from dqlite_py.records import dataclass
 from dqlite_py.watch.history import CHUNK_BYTES, RETRY_S, TRANSIENT, Change, Chunk, Interest, Told
 
 MOST_RESPONSES = 1024
-BATCH_BYTES = 12 * 1024  # responses are sent together up to this: one frame, with prefixes
-WATCHER_BYTES = 1024  # what one takes besides its keys
+BATCH_BYTES = 12 * 1024  # limit for responses sent together: one HTTP/2 frame, with gRPC prefixes
+WATCHER_BYTES = 1024  # estimated memory of a watcher without its keys
 _FRAGMENT = rpc.WatchResponse(fragment=True).SerializeToString()
 
 INVALID_WATCH_ID = -1
@@ -25,29 +25,30 @@ EMPTY_TEXT = "mvcc: watcher range is empty"
 DUPLICATE_TEXT = "mvcc: duplicate watch ID provided on the WatchStream"
 TOO_MANY_TEXT = "rpc error: code = ResourceExhausted desc = etcdserver: too many requests"
 
-# Takes one serialised response, or several at once.
+# Sends one serialized response, or a list of them.
 Send = Callable[[bytes | list[bytes]], Awaitable[None]]
-# Returns why the client may not have a watcher, as a cancel reason, or "".
+# Returns a cancel reason if the client may not create the watcher, otherwise "".
 Refusal = Callable[[rpc.WatchCreateRequest], str]
 
 
 def nothing_refused(_request: rpc.WatchCreateRequest) -> str:
-    """Let every client watch everything."""
+    """Authorize every watch request by returning an empty cancel reason."""
     return ""
 
 
 @dataclass(slots=True)
 class Share:
-    """What one outbox may hold; it changes as streams come and go."""
+    """The size limit shared by all outboxes. The hub adjusts it as streams open and close."""
 
     limit_bytes: int
 
 
 class Outbox:
-    """First in, first out, within its ``share`` of memory.
+    """The bounded FIFO queue of serialized responses of one watch stream.
 
-    It always takes one response when it is empty, however large. What must not be lost (answers to
-    the client's own requests) is put without asking for room; ``room`` holds such requests back.
+    An empty outbox accepts one response of any size. Responses to the client's own requests must
+    not be dropped, so they bypass the limit; the stream calls ``wait_for_capacity`` before it
+    handles a request instead.
     """
 
     def __init__(self, share: Share) -> None:
@@ -55,8 +56,9 @@ class Outbox:
         self._queue: deque[bytes] = deque()
         self._bytes = 0
         self._full = False
-        self._wanted_bytes = 0  # the largest offer turned down since there was room
-        self._wake: asyncio.Future[None] | None = None  # set while there is nothing to send
+        self._wanted_bytes = 0  # since the outbox last had capacity
+        # The send loop waits on this while the queue is empty.
+        self._wake: asyncio.Future[None] | None = None
         self._room = asyncio.Event()
         self._room.set()
         self._failure: Exception | None = None
@@ -64,16 +66,16 @@ class Outbox:
 
     @property
     def queued_bytes(self) -> int:
-        """Bytes put and not yet taken by the transport."""
+        """The size of the queued responses that the transport has not accepted yet."""
         return self._bytes
 
     @property
     def has_room(self) -> bool:
-        """Whether offers may succeed; once full, the queue must be half empty first."""
+        """Whether ``try_put`` may succeed. A full outbox must drain to half its limit first."""
         return not self._full
 
     def offer(self, responses: list[bytes]) -> bool:
-        """Queue all of ``responses`` or, if there is no room, none; return whether they were."""
+        """Queue all of ``responses`` and return True, or queue none if they do not fit."""
         size = len(responses[0]) if len(responses) == 1 else sum(map(len, responses))
         if self._full or (self._queue and self._bytes + size > self._share.limit_bytes):
             self._wanted_bytes = max(self._wanted_bytes, size)
@@ -83,7 +85,7 @@ class Outbox:
         return True
 
     def put(self, responses: list[bytes], size: int) -> None:
-        """Queue responses of so many bytes, room or not."""
+        """Queue responses that total ``size`` bytes, even if that exceeds the limit."""
         queue = self._queue
         queue += responses
         self._bytes += size
@@ -96,20 +98,21 @@ class Outbox:
             self._fill()
 
     def fail(self, error: Exception) -> None:
-        """Make ``send_all`` raise ``error`` at once, even while a client does not read."""
+        """Make ``send_loop`` raise ``error`` immediately, even if a slow client blocks it."""
         if self._failure is None:
             self._failure = error
             if self._sending is not None:
                 self._sending.cancel()
 
     async def room(self) -> None:
-        """Return when the queue has room."""
+        """Wait until the outbox is no longer full."""
         await self._room.wait()
 
     async def send_all(self, send: Send, drained: Callable[[], None]) -> None:
-        """Send what is queued, in order, for ever, in a task of its own.
+        """Send the queued responses in order until cancelled. This must run in a task of its own.
 
-        ``drained`` is called whenever there is room again. Raises what ``fail`` was given.
+        ``drained`` is called whenever a full outbox has capacity again. Raises the error passed to
+        ``fail``.
         """
         self._sending = asyncio.current_task()
         loop = asyncio.get_running_loop()
@@ -117,7 +120,7 @@ class Outbox:
         try:
             while self._failure is None:
                 while queue:
-                    # It counts as queued until the transport has taken it.
+                    # A response counts as queued until the transport has accepted it.
                     count, size = (1, len(queue[0])) if len(queue) == 1 else self._batch()
                     await send(queue[0] if count == 1 else list(islice(queue, count)))
                     for _ in range(count):
@@ -135,7 +138,7 @@ class Outbox:
         raise self._failure
 
     def _batch(self) -> tuple[int, int]:
-        """Return how many responses to send at once, and their bytes; at least one."""
+        """Return the number of responses to send together, at least one, and their total size."""
         count = size = 0
         for response in self._queue:
             if count and size + len(response) > BATCH_BYTES:
@@ -149,7 +152,9 @@ class Outbox:
         self._room.clear()
 
     def _has_drained(self) -> bool:
-        """Take note that a full queue is shorter; return whether there is room again."""
+        """Mark a full outbox as having capacity if it has drained enough, and return whether it
+        has.
+        """
         limit_bytes = self._share.limit_bytes
         room_bytes = min(limit_bytes // 2, limit_bytes - self._wanted_bytes)
         if not self._queue or (
@@ -163,9 +168,11 @@ class Outbox:
 
 
 class Watcher:
-    """A watcher is *synced* while the hub hands it new revisions as they come, otherwise *behind*.
+    """One watch on a key or key range, within a client's stream.
 
-    All it needs in order to go on is ``next_revision``, so a slow one costs no memory.
+    A watcher is *synced* while the hub delivers new revisions to it, and *unsynced* while it
+    catches up from the database. It needs only ``next_revision`` to resume, so a slow watcher uses
+    no extra memory.
     """
 
     __slots__ = (
@@ -200,7 +207,7 @@ class Watcher:
         self.next_revision = next_revision
         self.progress_notify = request.progress_notify
         self.fragment_bytes = fragment_bytes if request.fragment else None
-        # What decides the bytes of a response, besides the header and the changes.
+        # Watchers with the same cache key get identical bytes for the same header and events.
         self.shape: tuple[object, ...] = (
             watch_id,
             self.interest.left_out,
@@ -208,22 +215,22 @@ class Watcher:
             self.fragment_bytes,
         )
         self.synced = False
-        self.idle = True  # no events since the last tick of progress notifications
+        self.idle = True  # no events were sent since the last periodic progress notification
 
     @property
     def size_bytes(self) -> int:
-        """About how much memory it takes."""
+        """The estimated memory use of the watcher, in bytes."""
         return WATCHER_BYTES + len(self.interest.key) + len(self.range_end)
 
     @property
     def key(self) -> bytes:
-        """The first key watched."""
+        """The watched key, or the first key of the watched range."""
         return self.interest.key
 
     def select(self, changes: Sequence[Change]) -> list[bytes] | None:
-        """Return the events of ``changes`` for this watcher as response fields.
+        """Return the serialized events that pass this watcher's filter.
 
-        None if it wants previous pairs and they were not read.
+        Returns None if the watcher wants previous values and they were not read.
         """
         _, _, left_out, previous = self.interest
         events = []
@@ -237,7 +244,9 @@ class Watcher:
         return events
 
     def responses(self, header: bytes, events: Sequence[bytes]) -> list[bytes]:
-        """Return the serialised responses that bring ``events`` under ``header``."""
+        """Assemble serialized WatchResponses from ``header`` and ``events``, fragmenting if
+        enabled.
+        """
         prefix = header + self.id_field
         if self.fragment_bytes is None or len(events) < 2:
             return [prefix + b"".join(events)]
@@ -245,29 +254,29 @@ class Watcher:
 
 
 def interest_of(request: rpc.WatchCreateRequest) -> Interest:
-    """Return what a create request asks to be told."""
+    """Return the key range and the event options of a WatchCreateRequest."""
     return Interest(
         key=request.key or b"\x00",  # etcd behaviour
         range_end=request.range_end,
-        # A filter has the number of the type of event that it leaves out.
+        # The number of each filter equals the number of the event type that it excludes.
         left_out=frozenset(request.filters),
         previous=request.prev_kv,
     )
 
 
 def is_empty(interest: Interest) -> bool:
-    """Tell whether no key can be in the interval."""
+    """Return whether the watched range cannot contain any key."""
     end = interest.range_end
     return end not in {b"", FROM_KEY} and interest.key >= end
 
 
 def fragments(prefix: bytes, events: Sequence[bytes], most_bytes: int) -> list[bytes]:
-    """Return the responses that carry ``events``: one, or several below ``most_bytes`` each.
+    """Assemble ``events`` into one response, or into several fragments below ``max_bytes`` each.
 
-    A protobuf message is the concatenation of its fields, so a response is put together from parts
-    that are serialised once and shared; ``prefix`` is the header and the watch id. Of several, all
-    but the last are marked as fragments. An event is never split, so a response of one event may be
-    as large as that (etcd behaviour).
+    A protobuf message is the concatenation of its fields, so responses are built from parts that
+    are serialized once and shared. ``prefix`` is the header and the watch id. All responses but the
+    last are marked as fragments. An event is never split, so a response with a single event can
+    exceed the limit (etcd behaviour).
     """
     size = len(prefix) + sum(map(len, events))
     if size < most_bytes or len(events) < 2:
@@ -320,10 +329,11 @@ class Watchable(Protocol):
 
 
 class WatchStream:
-    """Everything a stream sends goes through its one outbox, which is what keeps it in order.
+    """The server side of one client's Watch call, which can have many watchers.
 
-    A watcher whose event does not fit is left behind with nothing but its next revision. The hub's
-    catch-up workers bring it on from the database, one chunk at a time, while there is room.
+    All responses go through one outbox, which keeps them in order. A watcher whose event does not
+    fit in the outbox becomes unsynced. The hub's workers then let it catch up from the database,
+    one chunk at a time, whenever the outbox has capacity.
     """
 
     def __init__(self, hub: Watchable, refusal: Refusal) -> None:
@@ -331,17 +341,20 @@ class WatchStream:
         self._refused = refusal
         self.outbox = Outbox(hub.share)
         self._watchers: dict[int, Watcher] = {}
-        self._behind: dict[Watcher, None] = {}  # in the order in which they will be served
+        self._behind: dict[Watcher, None] = {}  # an ordered set: the order in which they catch up
         self._next_id = 0
-        self._scheduled = False  # a catch-up worker has, or will have, this stream in hand
+        self._scheduled = False  # the stream is queued for, or being served by, a catch-up worker
 
-    # --- the client's side ---------------------------------------------------------------------
+    # --- client requests --------------------------------------------------------------------------
     async def serve(
         self,
         requests: AsyncIterator[rpc.WatchRequest],
         send: Send,
     ) -> None:
-        """Answer ``requests`` until cancelled or failed; their end does not end the stream."""
+        """Handle ``requests`` and send responses until cancelled or failed.
+
+        The stream stays open after the client has finished sending requests.
+        """
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self.outbox.send_all(send, self._schedule))
@@ -422,7 +435,7 @@ class WatchStream:
         self.outbox.put([response], len(response))
 
     def judge_again(self) -> None:
-        """Cancel the watchers that would be refused now."""
+        """Cancel the watchers whose key range the client is no longer permitted to read."""
         for watcher in list(self._watchers.values()):
             wanted = rpc.WatchCreateRequest(key=watcher.key, range_end=watcher.range_end)
             reason = self._refused(wanted)
@@ -430,24 +443,24 @@ class WatchStream:
                 self._forget(watcher)
                 self._answer(watcher.id, canceled=True, cancel_reason=reason)
 
-    # --- the hub's side ------------------------------------------------------------------------
+    # --- used by the hub --------------------------------------------------------------------------
     @property
     def queued_bytes(self) -> int:
-        """Bytes that the transport has not taken yet."""
+        """The size of the queued responses that the transport has not accepted yet."""
         return self.outbox.queued_bytes
 
     @property
     def behind_count(self) -> int:
-        """Watchers that are not up to date."""
+        """The number of this stream's watchers that are still catching up."""
         return len(self._behind)
 
     def leave_behind(self, watcher: Watcher) -> None:
-        """Bring ``watcher``, which is not attached to the hub, on from the database."""
+        """Make ``watcher``, which must not be synced, catch up from the database."""
         self._behind[watcher] = None
         self._schedule()
 
     def answer_progress(self) -> None:
-        """Answer a progress request, unless a watcher is behind (etcd behaviour)."""
+        """Respond to a progress request, unless any watcher is unsynced (etcd behaviour)."""
         delivered = self._hub.delivered
         watchers = self._watchers.values()
         if watchers and all(w.synced and w.start_revision <= delivered for w in watchers):
@@ -455,7 +468,7 @@ class WatchStream:
             self._put(self._hub.header(delivered) + message.SerializeToString())
 
     def tick_progress(self) -> None:
-        """Tell idle watchers that asked for it how far they have come."""
+        """Send a progress notification to idle, synced watchers that set ``progress_notify``."""
         delivered = self._hub.delivered
         for watcher in self._watchers.values():
             if not watcher.progress_notify or not watcher.synced:
@@ -466,13 +479,14 @@ class WatchStream:
             watcher.idle = True
 
     async def catch_up(self) -> None:
-        """Bring the watcher that has waited longest on by one chunk; called by a hub's worker.
+        """Send one chunk of history to the unsynced watcher that has waited longest.
 
-        A worker calls it once for each ``schedule``, so there is never a second one at it.
+        A hub worker calls this once per ``schedule_catch_up``, so calls for one stream never
+        overlap.
         """
         try:
             await self._serve_one_behind()
-        except Exception as error:  # ends the stream, whose server reports it
+        except Exception as error:  # ends the stream; ``serve`` raises the error
             self.fail(error)
         self._scheduled = False
         self._schedule()
@@ -491,7 +505,7 @@ class WatchStream:
 
     async def _read_on(self, watcher: Watcher) -> None:
         hub, first = self._hub, watcher.next_revision
-        # No more than what the client may have waiting for it.
+        # Read no more than the outbox can hold.
         most_bytes = min(CHUNK_BYTES, hub.share.limit_bytes)
         try:
             events, number, next_revision = await self._next_events(watcher, most_bytes)
@@ -500,23 +514,25 @@ class WatchStream:
                 await asyncio.sleep(RETRY_S)
             return
         if watcher not in self._behind:
-            return  # cancelled meanwhile
+            return  # the watcher was cancelled during the read
         if number:
             if not self.outbox.offer(watcher.responses(hub.header(hub.machine.revision), events)):
                 return
             watcher.idle = False
             hub.events_total += number
         watcher.next_revision = next_revision
-        # The next one's turn.
+        # Move the watcher to the end, so that unsynced watchers are served round-robin.
         del self._behind[watcher]
         self._behind[watcher] = None
 
     async def _next_events(
         self, watcher: Watcher, most_bytes: int
     ) -> tuple[Sequence[bytes], int, int]:
-        """Return what the watcher is owed next as fields, how many events that is, where to go on.
+        """Read a watcher's next chunk; return the encoded events, their count and the next
+        revision.
 
-        Only what is told in parts needs each event by itself.
+        Events are encoded individually only for a single key, or for filters, previous values or
+        fragments.
         """
         hub, interest, first = self._hub, watcher.interest, watcher.next_revision
         is_special = interest.left_out or interest.previous or watcher.fragment_bytes is not None
