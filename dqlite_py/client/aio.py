@@ -135,7 +135,10 @@ class AsyncConnection:
 
 
 class AsyncCursor(CursorState):
-    """An asyncio cursor, which runs one statement at a time and streams its rows. See ``Cursor``."""
+    """An asyncio cursor, which runs one statement at a time and streams its rows.
+
+    See ``Cursor``.
+    """
 
     def __init__(self, connection: AsyncConnection) -> None:
         super().__init__(connection.session, connection.row_factory)

@@ -49,7 +49,10 @@ class AsyncBlob:
         self._position = 0
 
     async def open(self) -> Self:
-        """Fetch the blob's size. Raises OperationalError if the value is neither a blob nor text."""
+        """Fetch the blob's size.
+
+        Raises OperationalError if the value is neither a blob nor text.
+        """
         query = f"SELECT typeof({self._value}), length({self._column})"
         kind, size = await self._ask(query, self._at.rowid)
         if kind not in {"blob", "text"}:
@@ -75,7 +78,10 @@ class AsyncBlob:
         return data
 
     async def write(self, data: bytes) -> None:
-        """Write ``data`` at the current position. Raises ValueError if it does not fit in the blob."""
+        """Write ``data`` at the current position.
+
+        Raises ValueError if it does not fit in the blob.
+        """
         self._check_open()
         if self._readonly:
             raise OperationalError("the blob is readonly", READONLY, "SQLITE_READONLY")
@@ -153,7 +159,10 @@ class Blob:
         return self._run(self._blob.read(length))  # type: ignore[no-any-return]
 
     def write(self, data: bytes) -> None:
-        """Write ``data`` at the current position. Raises ValueError if it does not fit in the blob."""
+        """Write ``data`` at the current position.
+
+        Raises ValueError if it does not fit in the blob.
+        """
         self._run(self._blob.write(data))
 
     def __len__(self) -> int:

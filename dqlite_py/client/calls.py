@@ -1,4 +1,4 @@
-"""The driver's wire: gRPC over as many connections as there are calls at a time."""
+"""The driver's network transport: gRPC with one HTTP/2 connection for each concurrent call."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from dqlite_py.http.grpc.service import Refused
 from dqlite_py.http.h2 import frames
 
 CONNECT_MAX_S = 2.0
-GREETS_S = 1.0  # a server that has hung up on another greeting
-# A server that is stopped or cut off answers no ping; the call then fails and is tried elsewhere.
-# Servers take a ping every five seconds at most amiss.
+GREETS_S = 1.0  # for probing a server that has closed the connection
+# A server that is frozen or partitioned does not acknowledge a ping; the call then fails over.
+# Servers reject pings that come more often than every five seconds.
 SILENCE_S, ANSWER_S = 10.0, 3.0
 NO_LIFE = "the server gives no sign of life"
 CUT_OFF = (
@@ -37,17 +37,17 @@ OTHER_PORT = "or, if this is its port for members, name its port for clients (23
 NO_TLS = f"the server does not speak TLS there: connect without tls=true, {OTHER_PORT}"
 WANTS_TLS = "the server speaks TLS there: connect with tls=true or cafile=FILE"
 FOR_MEMBERS = "it is the port for members: name the one for clients (2379 if not set)"
-# Of a member that no cluster has, as `peers/handshake` reads it: who is one refuses it in words.
+# A peer handshake from a member of no cluster. A peer port responds to it with a rejection.
 MEMBERS_GREETING = b"\0\0\0\x4a\x99\xaedqlite-py peer" + bytes(5)
 MEMBERS_GREETING += b"\xc4\x20" + bytes(32) + b"\xc4\x10" + bytes(16) + b"\0"
 REFUSAL = b"\x92\xa8rejected"
-# What TLS says of a server that stops or has too much to do; all else is said of the settings.
+# TLS errors of a server that is stopping or overloaded. All others indicate wrong settings.
 TLS_PASSING = {"APPLICATION_DATA_AFTER_CLOSE_NOTIFY", "TLSV1_ALERT_INTERNAL_ERROR"}
 TLS_RECORDS = {b"\x15", b"\x16"}  # an alert, a handshake
 
 
 class Call:
-    """One call, which has its connection to itself until it ends."""
+    """One gRPC call, which has exclusive use of its connection until it ends."""
 
     _is_over = True  # for __del__, if a signal handler raises before __init__ has run
 
@@ -57,27 +57,27 @@ class Call:
         self.exchange = exchange
         self.decode: Callable[[bytes], Any] = method.response.FromString
         self._only_reads = method in READS
-        self._is_over = False  # and the connection another call's
-        # Makes what is raised if there can be no more messages; raised twice, one error would hold
-        # the frames of the first time, and with them the connection.
+        self._is_over = False  # once true, the connection may serve another call
+        # Creates the error to raise once no more messages can arrive. A stored error would retain
+        # the frames of its first raise, and with them the connection.
         self._why: Callable[[], CallFailed] | None = None
 
     def leave_behind(self) -> None:
-        """(in a process just forked) Leave the call to the parent."""
+        """In a forked child, mark the call as belonging to the parent process."""
         self._is_over, self._why = True, forks.LeftBehind
 
     def interrupt(self) -> None:
-        """(any thread) End the call if it only reads; the server ends its query."""
+        """Abort the call if it only reads, which makes the server stop the query. Thread-safe."""
         if self._only_reads and not self._is_over:
             self._why = Interrupted
             self.line.hang_up()
 
     async def send(self, message: Message) -> None:
-        """Send one more request."""
+        """Send one more request on the stream."""
         await self.put(message, last=False)
 
     async def put(self, message: Message, *, last: bool, deadline_s: float | None = None) -> None:
-        """Send a request and wait until the server has had room for it. Raises CallFailed."""
+        """Send a request and wait until flow control has let all of it pass. Raises CallFailed."""
         if self._why is not None:
             raise self._why()
         exchange = self.exchange
@@ -92,7 +92,7 @@ class Call:
             raise
 
     async def receive(self, deadline_s: float | None = None) -> Any:
-        """Return the next response, None after the last. Raises CallFailed."""
+        """Return the next response, or None after the last one. Raises CallFailed."""
         if self._why is not None:
             raise self._why()
         if self._is_over:
@@ -101,7 +101,7 @@ class Call:
         try:
             while not exchange.messages and not exchange.ended:
                 await self._turn(deadline_s)
-            if self._why is not None:  # somebody else has closed the connection meanwhile
+            if self._why is not None:  # another thread or task has closed the connection
                 raise self._why()
             if exchange.messages:
                 return self.decode(exchange.messages.popleft())
@@ -114,7 +114,7 @@ class Call:
         return None
 
     async def answer(self, deadline_s: float | None) -> Any:
-        """Return the only response, once the call has ended well: without its status it is void."""
+        """Return the response of a unary call, after its trailers have confirmed success."""
         exchange = self.exchange
         try:
             while not exchange.ended:
@@ -133,7 +133,7 @@ class Call:
         return response
 
     def cancel(self) -> None:
-        """End the call; nothing happens if it has ended."""
+        """Cancel the call, unless it has already ended."""
         if not self._is_over:
             self.exchange.cancel()
             try:
@@ -149,7 +149,7 @@ class Call:
             self.cancel()
 
     def _give_up(self, error: BaseException) -> None:
-        """End the call, whose caller gives up a message: a later one would pass for it."""
+        """Cancel the call after a failed send or receive, so no later response is mismatched."""
         if isinstance(error, CallFailed):
             self.cancel()
             self._why = partial(CallFailed, error.code, error.detail)
@@ -165,7 +165,7 @@ class Call:
             self._broke(error)
 
     async def _turn(self, deadline_s: float | None) -> None:
-        """Take what comes next; a server that gives no sign of life is given up."""
+        """Read and process the next bytes. Fail if the server stays silent even after a ping."""
         for patience_s in (SILENCE_S, ANSWER_S):
             left_s = patience_s
             if deadline_s is not None:
@@ -191,7 +191,7 @@ class Call:
         self._broke(TimeoutError(NO_LIFE))
 
     def _broke(self, error: OSError) -> None:
-        """The connection is gone; what the server has said before still counts."""
+        """Handle a broken connection. Responses that have already arrived remain valid."""
         had_ended = self.exchange.ended
         self.exchange.feed(b"")
         self.exchange.usable = False
@@ -202,7 +202,7 @@ class Call:
 
 
 class CallWire:
-    """As many connections to one server as there are calls at a time."""
+    """A blocking transport to one server, with a pool of one connection per concurrent call."""
 
     def __init__(self, address: str, dial: Dial, *, secure: bool, diagnose: bool = True) -> None:
         """Without ``diagnose``, every failure to connect counts as temporary and is not probed."""
@@ -211,29 +211,30 @@ class CallWire:
         self._dial = dial
         self._secure = secure
         self._idle: list[tuple[Line, Exchange]] = []
-        self._repeats: Line | None = None  # on which a repeated call waits
+        self._repeats: Line | None = None  # the connection of the running fast-path call
         self._open: WeakSet[Call] = WeakSet()
         self._closed = False
         forks.watch(self)
 
     def leave_behind(self) -> None:
-        """(in a process just forked) Leave all calls to the parent."""
+        """In a forked child, mark all open calls as belonging to the parent process."""
         for stream in list(self._open):
             stream.leave_behind()
 
     async def ask(
         self, method: Method, request: Message, metadata: Metadata, timeout_s: float | None
     ) -> Any:
-        """Return the response."""
+        """Send one request and return its response. Raises CallFailed."""
         deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
         call = await self._begin(method, metadata)
         await call.put(request, last=True, deadline_s=deadline_s)
         return await call.answer(deadline_s)
 
     async def again(self, method: Method, request: bytes, metadata: Metadata) -> bytes | None:
-        """Return the response to a request like the one before, which may happen twice.
+        """Send an idempotent call with the same headers as the previous one, on the fast path.
 
-        Nothing is looked at that only matters if the connection is lost: then the caller asks anew.
+        The idle connection is not checked first. If it turns out to be broken, the result is None
+        and the caller retries on the general path.
         """
         if not self._idle:
             return None
@@ -276,7 +277,7 @@ class CallWire:
         return answer
 
     async def _rest(self, method: Method, line: Line, exchange: Exchange, came: bytes) -> bytes:
-        """Return a repeated call's response, which has not come at once. Raises CallFailed."""
+        """Finish a fast-path call whose response did not arrive in one read. Raises CallFailed."""
         call = Call(self, line, exchange, method)
         call.decode = bytes
         self._open.add(call)
@@ -287,35 +288,35 @@ class CallWire:
     async def converse(
         self, method: Method, requests: Sequence[Message], metadata: Metadata
     ) -> Stream:
-        """Begin a call that takes requests until it is cancelled."""
+        """Open a bidirectional stream and send its first requests."""
         stream = await self._begin(method, metadata)
         for request in requests:
             await stream.send(request)
         return stream
 
     async def listen(self, method: Method, request: Message, metadata: Metadata) -> Stream:
-        """Begin a call that only answers."""
+        """Open a call with one request and a stream of responses."""
         stream = await self._begin(method, metadata)
         await stream.put(request, last=True)
         return stream
 
     async def pause(self, seconds: float) -> None:
-        """Block for so long."""
+        """Block the calling thread for ``seconds``."""
         time.sleep(seconds)  # noqa: ASYNC251 - there is no event loop
 
     def interrupt(self) -> None:
-        """(any thread) End the calls that only read."""
+        """Abort all calls that only read. Thread-safe."""
         repeats = self._repeats
         if repeats is not None:
             repeats.hang_up()
         while True:
-            with suppress(RuntimeError):  # one has begun or ended while we looked at them
+            with suppress(RuntimeError):  # the set of calls changed during the iteration
                 for call in list(self._open):
                     call.interrupt()
                 return
 
     async def close(self) -> None:
-        """Close all connections; calls under way are cancelled."""
+        """Close all connections, and cancel the calls in flight."""
         self._closed = True
         if self._repeats is not None:
             self._repeats.hang_up()
@@ -326,7 +327,7 @@ class CallWire:
             self._idle.pop()[0].close()
 
     def give_back(self, stream: Call) -> None:
-        """Keep the connection of a call that has ended for the next one."""
+        """Return the connection of a finished call to the pool, or close it if it is unusable."""
         self._open.discard(stream)
         if stream.exchange.usable and not self._closed:
             self._idle.append((stream.line, stream.exchange))
@@ -353,9 +354,10 @@ class CallWire:
         return await self._connect()
 
     async def _connect(self) -> tuple[Line, Exchange]:
-        """Return a new connection to a server that is there.
+        """Open a connection and wait for the server's SETTINGS frame.
 
-        The system takes connections for one that hangs; no call is to be lost there.
+        The kernel accepts connections even for a frozen process, so only that frame shows that a
+        call can safely be sent.
         """
         until_s = time.monotonic() + CONNECT_MAX_S
         line, exchange = None, Exchange(self._address, secure=self._secure)
@@ -369,7 +371,7 @@ class CallWire:
         except BaseException as error:
             if line is not None:
                 line.close()
-            if not isinstance(error, OSError | ValueError):  # the latter of an impossible address
+            if not isinstance(error, OSError | ValueError):  # ValueError: invalid address
                 raise
             text = f"failed to connect to {self._address}: "
             if not self._diagnoses:
@@ -392,9 +394,10 @@ class CallWire:
         return line, exchange
 
     async def _takes_the_other_way(self) -> bool:
-        """Tell whether a server that hangs up speaks, with TLS if we do without, or without it.
+        """Return whether a server that closed the connection responds with the other TLS setting.
 
-        Who stands before a server that only starts hangs up, too, and says nothing either way.
+        A closed connection alone proves nothing: a proxy in front of a starting server closes it
+        too.
         """
         greeting = GREETING if self._secure else _tls_greeting()
         answer = await self._answer(greeting, plain=True)
@@ -403,12 +406,12 @@ class CallWire:
         return answer[:1] in TLS_RECORDS
 
     async def _is_for_members(self, *, plain: bool) -> bool:
-        """Tell whether a server that hangs up on clients talks with members there."""
+        """Return whether the address is a peer port, by sending it a peer handshake."""
         answer = await self._answer(MEMBERS_GREETING, plain=plain)
         return answer[4:].startswith(REFUSAL)
 
     async def _answer(self, greeting: bytes, *, plain: bool) -> bytes:
-        """Return what the server says first to another greeting, nothing if it hangs up."""
+        """Send ``greeting`` on a new connection and return the first reply; empty on failure."""
         line = None
         try:
             line = await self._dial(self._address, GREETS_S, plain=plain)
@@ -441,7 +444,7 @@ async def _is_reusable(line: Line, exchange: Exchange) -> bool:
 
 
 def _tls_greeting() -> bytes:
-    """Return what begins TLS with a server whose name does not matter."""
+    """Return a TLS ClientHello without a server name."""
     greeting = ssl.MemoryBIO()
     context = ssl.create_default_context()
     context.check_hostname = False
@@ -451,9 +454,9 @@ def _tls_greeting() -> bytes:
 
 
 def _why_not(error: OSError | ValueError, hung_up: bool, *, secure: bool, greets: bool) -> str:
-    """Return why there is no connection, and what to do where the settings may be the reason.
+    """Describe why a connection failed, with a hint if the settings may be the cause.
 
-    ``greets`` is whether it failed before TLS, if it is used, was agreed upon.
+    ``in_handshake`` is true if the failure came before the TLS handshake, if any, had completed.
     """
     if secure and greets and (hung_up or getattr(error, "reason", "") == "WRONG_VERSION_NUMBER"):
         return NO_TLS
@@ -475,8 +478,8 @@ def _why_not(error: OSError | ValueError, hung_up: bool, *, secure: bool, greets
 
 
 class AsyncCallWire(CallWire):
-    """The same within an event loop."""
+    """The asyncio variant of the gRPC transport."""
 
     async def pause(self, seconds: float) -> None:
-        """Sleep for so long."""
+        """Suspend the calling task for ``seconds``."""
         await asyncio.sleep(seconds)

@@ -297,7 +297,10 @@ class Connection:
             )
 
     def set_authorizer(self, authorizer: Callable[..., int] | None) -> None:
-        """Raise NotSupportedError unless ``authorizer`` is None. Use the cluster's users and roles."""
+        """Raise NotSupportedError unless ``authorizer`` is None.
+
+        Use the cluster's users and roles.
+        """
         if authorizer is not None:
             raise exceptions.NotSupportedError(
                 "set_authorizer() is not there: the servers' users and roles say who may do what, "

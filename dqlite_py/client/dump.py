@@ -90,7 +90,10 @@ def dumped(path: str, names: Sequence[str] = (), *, whole: bool = False) -> Iter
 
 
 def open_file(path: str) -> apsw.Connection:
-    """Open a database file read-only with apsw. Python's ``sqlite3`` may be too old for its schema."""
+    """Open a database file read-only with apsw.
+
+    Python's ``sqlite3`` may be too old for its schema.
+    """
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
     connection = apsw.Connection(f"file:{quote(path)}?immutable=1", flags)
     connection.collation_needed(_add_collation)
@@ -113,7 +116,7 @@ def _add_collation(connection: apsw.Connection, name: str) -> None:
 
 
 def through(connection: Connection) -> Query:
-    """Run a query for a dump, without adapters or converters. It sees uncommitted rows."""
+    """Return a query function that sees what a session sees, including uncommitted rows."""
 
     def query(sql: str, parameters: Row) -> Iterator[Row]:
         own = tuple(map(Verbatim, parameters))  # the program's adapters must not change them
@@ -248,7 +251,7 @@ def _layout(query: Query, name: str, *, is_virtual: bool = False) -> _Layout:
 
 
 def _inserts(query: Query, layout: _Layout) -> Iterator[str]:
-    """Yield INSERTs for a table's rows, with explicit rowids from the first gap in the rowids on."""
+    """Yield INSERTs for a table's rows, with explicit rowids after the first gap in the rowids."""
     rows = _scan(query, layout)
     if not layout.has_hidden_rowid:
         yield from _batches(

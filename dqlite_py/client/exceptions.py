@@ -86,7 +86,7 @@ class InternalError(DatabaseError, sqlite3.InternalError):
 
 
 class ProgrammingError(DatabaseError, sqlite3.ProgrammingError):
-    """The program made a mistake, such as a wrong number of parameters or use of a closed cursor."""
+    """The program made a mistake, such as a wrong number of parameters or a closed cursor."""
 
 
 class NotSupportedError(DatabaseError, sqlite3.NotSupportedError):

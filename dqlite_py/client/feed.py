@@ -186,7 +186,10 @@ class Feed:
 
     @property
     def position(self) -> str:
-        """The position after the last transaction returned. Pass it as ``since`` to resume there."""
+        """The position after the last transaction returned.
+
+        Pass it as ``since`` to resume there.
+        """
         return self._feed.position
 
     def close(self) -> None:

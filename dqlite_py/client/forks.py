@@ -21,7 +21,7 @@ class Owner(Protocol):
     """An object with resources that a parent process and its forked child must not share."""
 
     def leave_behind(self) -> None:
-        """In a forked child, drop the resources that belong to the parent, without any I/O on them."""
+        """In a forked child, drop the parent's resources without any I/O on them."""
 
 
 _owners: WeakSet[Owner] = WeakSet()

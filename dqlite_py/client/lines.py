@@ -1,4 +1,4 @@
-"""The two ways to move a connection's bytes: blocking, and with asyncio."""
+"""The driver's sockets, with optional TLS: one implementation blocks, the other uses asyncio."""
 
 from __future__ import annotations
 
@@ -22,42 +22,49 @@ from dqlite_py.client.wire import raise_if_callers
 
 PORT_MAX = 65535
 UNIX_HOST = "localhost"  # the name that the certificate of a Unix socket must have
-# Whether the system keeps the time of a socket. Where a long has 32 bits, a time may have 64.
+# Whether timeouts can be left to the kernel (SO_RCVTIMEO). On platforms with a 32-bit long, the
+# layout of struct timeval is uncertain.
 KEEPS_TIME = sys.platform == "linux" and struct.calcsize("@l") == 8
-READ_BYTES = 1 << 16  # from 128 KiB on the system is asked for new memory each time
-NEXT_ADDRESS_S = 0.25  # of a name that has several, if the one before does not answer
+READ_BYTES = 1 << 16  # from 128 KiB on, each buffer needs a fresh mmap
+NEXT_ADDRESS_S = 0.25  # before the next address of a host is tried
 QUIET_MAX_S = 30
-WRITE_MIN_S = 10.0  # for a server that takes nothing, before it is given up
+WRITE_MIN_S = 10.0  # how long a blocked write waits at least
 
 
 class Line(Protocol):
-    """A connection. All methods but ``close`` raise OSError."""
+    """A byte stream to a server. All methods except ``close`` may raise OSError."""
 
     async def read(self, timeout_s: float) -> bytes:
-        """Return what came, empty at the end. Raises TimeoutError; 0 does not wait."""
+        """Return the next bytes, or empty bytes at the end of the stream.
+
+        Raises TimeoutError after ``timeout_s``; 0 means not to wait.
+        """
 
     def write(self, data: bytes) -> None:
-        """Send ``data``."""
+        """Send ``data``, or buffer it for sending."""
 
     async def drain(self) -> None:
-        """Return when there is room for more."""
+        """Wait until the write buffer has capacity for more data."""
 
     def hang_up(self) -> None:
-        """(any thread) Let whoever reads or writes find the connection at its end."""
+        """Shut the connection down, which wakes a blocked reader or writer. Thread-safe."""
 
     def close(self) -> None:
-        """End it."""
+        """Close the connection."""
 
 
 class Dial(Protocol):
-    """Opens connections, with TLS if the settings say so, but for ``plain`` ones."""
+    """A function that opens connections, with TLS if it is configured and ``plain`` is false."""
 
     def __call__(self, address: str, timeout_s: float, *, plain: bool = False) -> Awaitable[Line]:
-        """Connect in time. Raises OSError, or ValueError for an address that no server can have."""
+        """Connect within ``timeout_s``. Raises OSError, or ValueError for an invalid address."""
 
 
 def tls_context(settings: Settings) -> ssl.SSLContext | None:
-    """Return what TLS needs, None without TLS. Raises InterfaceError if a file can not be read."""
+    """Return the TLS context for the settings, or None if they do not use TLS.
+
+    Raises InterfaceError if a certificate or key file cannot be read.
+    """
     if not settings.secure:
         return None
     for path in filter(None, (settings.cafile, settings.certfile, settings.keyfile)):
@@ -73,17 +80,17 @@ def tls_context(settings: Settings) -> ssl.SSLContext | None:
     except ssl.SSLError as error:
         names = ", ".join(filter(None, (settings.cafile, settings.certfile, settings.keyfile)))
         raise InterfaceError(f"TLS: {names}: {error.reason or error}") from None
-    # Newer Pythons ask for extensions that the authorities of many clusters lack.
+    # Newer Pythons require X.509 extensions that the CA certificates of many clusters lack.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.set_alpn_protocols(["h2"])
     return context
 
 
 def _mute(descriptor: int) -> None:
-    """(in a process just forked) Let this process's copy of a socket lead nowhere.
+    """In a forked child, redirect the inherited copy of a socket to /dev/null.
 
-    The number stays taken, for whoever closes it later. What the parent's end then means, the
-    server learns at once, because nobody else holds the connection.
+    The descriptor stays valid for the code that closes it later. Only the parent then holds the
+    connection, so the server notices immediately when the parent exits.
     """
     nowhere = os.open(os.devnull, os.O_RDWR)
     os.dup2(nowhere, descriptor, inheritable=False)
@@ -91,7 +98,7 @@ def _mute(descriptor: int) -> None:
 
 
 def _set_up(connected: Any) -> None:
-    """Send at once, and keep a connection known to the network while a transaction thinks."""
+    """Disable Nagle's algorithm, and enable keepalives for transactions that are idle."""
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if hasattr(socket, "TCP_KEEPIDLE"):
@@ -106,23 +113,23 @@ def _parted(address: str) -> tuple[str, int]:
 
 
 def _timeval(seconds: float) -> bytes:
-    """Return a time as the system takes it, never 0."""
+    """Pack a timeout as a struct timeval. It is never 0, which would mean no timeout."""
     whole = int(seconds)
     return struct.pack("@ll", whole, max(1, int((seconds - whole) * 1e6)))
 
 
 class BlockingLine:
-    """A socket; its caller waits."""
+    """A connection over a blocking socket. Its coroutines never suspend."""
 
     def __init__(self, connected: socket.socket) -> None:
         self._socket = connected
-        self._timeout_s = -1.0  # which the socket has; to set it costs as much as to read
-        # The system can keep the time itself, unless TLS has to look at what came. Python would ask
-        # it whether there is anything before each read and write.
+        self._timeout_s = -1.0  # cached, because setting it costs as much as a read
+        # Without TLS, the kernel can enforce the timeout. Python's own timeout costs an extra poll
+        # before each read and write.
         self._waits_itself = KEEPS_TIME and not isinstance(connected, ssl.SSLSocket)
         if self._waits_itself:
             connected.setblocking(True)
-            # Where gevent has put its own sockets in place, the system is never asked to wait.
+            # gevent's sockets are never blocking at the kernel level.
             self._waits_itself = os.get_blocking(connected.fileno())
         if self._waits_itself:
             connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _timeval(WRITE_MIN_S))
@@ -130,17 +137,17 @@ class BlockingLine:
         if hasattr(select, "poll"):  # Windows lacks it
             self._arrivals = select.poll()
             self._arrivals.register(connected, select.POLLIN)
-        # Not __del__: the collector may come to the socket first, which then warns of being open.
+        # Not __del__: the garbage collector may finalize the socket first, which then warns.
         self._end = finalize(self, connected.close)
         forks.watch(self)
 
     def leave_behind(self) -> None:
-        """(in a process just forked) Leave the connection to the parent."""
+        """In a forked child, leave the connection to the parent process."""
         if self._socket.fileno() >= 0:
             _mute(self._socket.fileno())
 
     async def read(self, timeout_s: float) -> bytes:
-        """Block until something came."""
+        """Block until data arrives, and return it. Raises TimeoutError."""
         if timeout_s == 0 and self._arrivals is not None and not self._arrivals.poll(0):
             raise TimeoutError
         if timeout_s != self._timeout_s:
@@ -158,14 +165,14 @@ class BlockingLine:
         if not self._waits_itself:
             self._socket.settimeout(timeout_s)
         elif timeout_s == 0:
-            return  # something is here
+            return  # the poll has shown that data is available
         else:
             value = _timeval(timeout_s)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, value)
         self._timeout_s = timeout_s
 
     def write(self, data: bytes) -> None:
-        """Block until the system has taken ``data``."""
+        """Block until the kernel has accepted all of ``data``."""
         if self._timeout_s < WRITE_MIN_S and not self._waits_itself:
             self._socket.settimeout(WRITE_MIN_S)
             self._timeout_s = WRITE_MIN_S
@@ -177,12 +184,12 @@ class BlockingLine:
             raise
 
     async def drain(self) -> None:
-        """Do nothing: ``write`` has waited."""
+        """Do nothing, because ``write`` has already blocked."""
 
     def hang_up(self) -> None:
-        """Wake the thread that waits for the server."""
-        with suppress(OSError):  # it is closed already
-            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # TLS's own would be a farewell
+        """Shut the socket down, which wakes the thread that is blocked on it."""
+        with suppress(OSError):  # it is already closed
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # bypass the TLS layer
 
     def close(self) -> None:
         """Close the socket."""
@@ -223,7 +230,7 @@ def blocking_dial(context: ssl.SSLContext | None, *, is_unix: bool = False) -> D
 
 
 class AsyncLine:
-    """A connection of asyncio's."""
+    """A connection over asyncio streams."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -233,39 +240,39 @@ class AsyncLine:
         forks.watch(self)
 
     def leave_behind(self) -> None:
-        """(in a process just forked) Leave the connection, and its event loop, to the parent."""
+        """In a forked child, leave the connection and its event loop to the parent process."""
         forks.keep(self._writer)
         self._is_here = False
         if not self._writer.transport.is_closing():
             _mute(self._writer.get_extra_info("socket").fileno())
 
     async def read(self, timeout_s: float) -> bytes:
-        """Wait until something came."""
+        """Wait until data arrives, and return it. Raises TimeoutError."""
         async with asyncio.timeout(timeout_s):
             return await self._reader.read(READ_BYTES)
 
     def write(self, data: bytes) -> None:
-        """Let the event loop send ``data``; nobody else may, such as the collector's thread."""
+        """Queue ``data`` for sending. Raises OSError if called outside the connection's loop."""
         if not self._is_in_loop():
             raise ConnectionAbortedError
         self._writer.write(data)
 
     async def drain(self) -> None:
-        """Wait for the system to take what was written."""
+        """Wait until the write buffer has capacity for more data."""
         await self._writer.drain()
 
     def hang_up(self) -> None:
-        """Close the connection."""
+        """Close the connection, which wakes the task that waits on it."""
         self.close()
 
     def close(self) -> None:
-        """Close the connection without a farewell, for which a server may let one wait."""
+        """Abort the connection. A TLS shutdown is skipped, because the server could delay it."""
         if not self._is_here or self._loop.is_closed():
             return
         if self._is_in_loop():
             self._writer.transport.abort()
         else:
-            # The writer goes along: collected before, it would warn of being open.
+            # Pass the writer along, so that it is not collected while open, which would warn.
             self._loop.call_soon_threadsafe(_abort, self._writer)
 
     def __del__(self) -> None:
@@ -279,10 +286,10 @@ class AsyncLine:
 
 
 class LineWriter(asyncio.StreamWriter):
-    """A writer whose end its line sees to: the collector may come to it before the line."""
+    """A stream writer that its ``AsyncSocket`` closes, even if the writer is collected first."""
 
     def __del__(self) -> None:
-        """Do not warn of being open, as asyncio's own does."""
+        """Suppress asyncio's warning about an unclosed writer."""
 
 
 def _abort(writer: asyncio.StreamWriter) -> None:
@@ -290,7 +297,7 @@ def _abort(writer: asyncio.StreamWriter) -> None:
 
 
 def async_dial(settings: Settings) -> Dial:
-    """Return what opens connections within the running event loop."""
+    """Return a function that opens connections on the running event loop."""
     context = tls_context(settings)
 
     async def dial(address: str, timeout_s: float, *, plain: bool = False) -> Line:

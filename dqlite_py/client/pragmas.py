@@ -51,7 +51,10 @@ class Kept:
         self._changed = False  # whether the open transaction's leader has an outdated state
 
     def asked_by(self, sql: str) -> sql_pb2.Connection | None:
-        """Return the state to send with a query. Counters are always sent, as a view may read them."""
+        """Return the state to send with a query.
+
+        Counters are always sent, as a view may read them.
+        """
         return self.state if asks_connection(sql) else self.counts
 
     def news(self) -> sql_pb2.Connection | None:

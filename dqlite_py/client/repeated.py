@@ -16,7 +16,7 @@ from dqlite_py.pb import sql_pb2
 
 
 class Repeated:
-    """The cached request and columns of a query that ran outside a transaction with a short result."""
+    """The cached request and columns of a short query that ran outside a transaction."""
 
     __slots__ = ("_connection", "_description", "_head", "_level", "_request")
 
@@ -56,7 +56,10 @@ class Repeated:
             del parameters[:]  # parameters may be large
 
     def rows(self, data: bytes, answer: sql_pb2.QueryResponse) -> Rows:
-        """Return the rows of a response. ``data`` is its encoding, used to detect changed columns."""
+        """Return the rows of a response.
+
+        ``data`` is its encoding, used to detect changed columns.
+        """
         columns = answer.columns
         if len(columns) != len(self._description) or not data.startswith(self._head):
             self._description = Rows(columns).description or ()

@@ -90,7 +90,7 @@ def _copy_file(path: str, copy: str) -> None:
 
 
 def _copy_whole_pages(source: sqlite3.Connection, path: str, copy: str) -> None:
-    """Copy a database file, but refuse one that ends inside a page, which SQLite would zero-fill."""
+    """Copy a database file, unless it ends inside a page, which SQLite would zero-fill."""
     source.execute("PRAGMA schema_version").fetchall()  # recovers the file without loading a schema
     _copy_connection(source, copy)
     ((page_size,),) = source.execute("PRAGMA page_size")
@@ -145,7 +145,10 @@ class _Attempts:
         self.may_have_committed = False
 
     async def run(self) -> int:
-        """Upload and commit the file once. Raises CallFailed, or a DatabaseError from the server."""
+        """Upload and commit the file once.
+
+        Raises CallFailed, or a DatabaseError from the server.
+        """
         stream = await self._servers.reach(self._open, Effect.NONE)
         try:
             sha256 = await self._send_file(stream)

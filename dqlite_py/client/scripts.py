@@ -170,6 +170,6 @@ def _sets_connection(part: tuple[str, str]) -> bool:
 
 
 def _is_refusal(error: Error) -> bool:
-    """Return whether SQLite failed a statement, other than by an interrupt or a lost transaction."""
+    """Return whether SQLite failed a statement, except by an interrupt or a lost transaction."""
     is_sqlites = error.sqlite_errorcode is not None and not isinstance(error, TransactionLost)
     return is_sqlites and str(error) != INTERRUPTED

@@ -1,9 +1,9 @@
-"""What a connection does, as coroutines: ``connection`` and ``aio`` are its two faces.
+"""The logic of a connection, as coroutines that the blocking and the asyncio interface share.
 
-Reads outside a transaction go to the member asked, each at its consistency. A write begins a
-transaction on the leader, or is one by itself with autocommit. A transaction that has read before
-it began to write is refused if the database has changed since its first read, as SQLite refuses to
-write from an old snapshot.
+A read outside a transaction goes to the connected member, at the requested consistency level. A
+write begins a transaction on the leader, or commits by itself in autocommit mode. Under
+SERIALIZABLE, a transaction fails if the tables that were read before its first write have changed
+since, just as SQLite refuses to write from an old snapshot.
 """
 
 from __future__ import annotations
@@ -56,19 +56,19 @@ from dqlite_py.pb import sql_pb2
 T = TypeVar("T")
 Values = Sequence[Any] | Mapping[str, Any]
 
-# Servers refuse requests above their limit (--max-request-bytes, 1.5 MiB unless set).
+# Servers refuse requests above their limit (--max-request-bytes, 1.5 MiB by default).
 REQUEST_MAX_BYTES = 1 << 20
-FRAMING_BYTES = 8  # around a run's parameters, which may take less themselves
-REPEATS_MAX = 5  # of a transaction that is lost each time
+FRAMING_BYTES = 8  # per parameter set; may exceed the set's own size
+REPEATS_MAX = 5  # for a transaction that is lost repeatedly
 SAVEPOINTS = {"SAVEPOINT", "RELEASE", "ROLLBACK TO"}
-READS_BELONG = {"IMMEDIATE", "SERIALIZABLE"}  # isolation levels whose transactions cover reads
-STREAMED_MAX = 256  # queries of which it is remembered
+READS_BELONG = {"IMMEDIATE", "SERIALIZABLE"}
+STREAMED_MAX = 256
 REPEATED_MAX = 256
 NOTHING = sql_pb2.Statement(sql="SELECT 1")
 
 
 class Session:
-    """One database, and the transaction that is open on it."""
+    """The state of one connection: its database, its settings and its open transaction."""
 
     def __init__(self, settings: Settings, servers: Servers) -> None:
         self.settings = settings
@@ -77,10 +77,10 @@ class Session:
         self.autocommit = settings.autocommit or self.isolation_level is None
         self.closed = False
         self.servers = servers
-        self.lending: Any = None  # what lends Python functions to SQLite, where that is near
-        self.trace: Callable[[str], Any] = _untold  # is told of each statement
+        self.lending: Any = None  # registry of Python functions; embedded sessions only
+        self.trace: Callable[[str], Any] = _untold  # is called with each statement
         self.kept = Kept(settings.foreign_keys)
-        self.text_factory: Any = str  # makes texts of rows, from UTF-8 unless it is str
+        self.text_factory: Any = str  # converts TEXT values; gets UTF-8 unless it is str
         # For frameworks that end every transaction themselves: unless autocommit is on, releasing
         # the outermost savepoint does not commit, although it does in sqlite3.
         self.release_commits = True
@@ -88,16 +88,17 @@ class Session:
         self._transaction: Transaction | None = None
         # Why the last commit failed, until the next statement or rollback.
         self._commit_failure: Error | None = None
-        self._savepoints: list[str] | None = None  # that are open, if one has begun it
-        self._reads = Reads()  # which the transaction to come rests on
-        self._rests_on = Reads()  # and the open one
+        # The open savepoints, if one began the transaction.
+        self._savepoints: list[str] | None = None
+        self._reads = Reads()  # the reads that the next transaction depends on
+        self._rests_on = Reads()  # the reads that the open one depends on
         self._keys = WriteKeys()
-        self._streamed: set[int] = set()  # hashes of queries with answers too long for one message
-        self._repeated: dict[str, Repeated] = {}  # queries with short answers
+        self._streamed: set[int] = set()  # hashes of queries whose results need a stream
+        self._repeated: dict[str, Repeated] = {}  # queries with short results, by SQL text
 
     @property
     def in_transaction(self) -> bool:
-        """Tell whether a transaction is open on the server, or waits to be rolled back."""
+        """Whether a transaction is open on the server, or is lost and awaits its rollback."""
         return self._transaction is not None
 
     @property
@@ -107,16 +108,16 @@ class Session:
 
     @property
     def control(self) -> int:
-        """What ``Connection.autocommit`` shows: True, or sqlite3's -1 if isolation_level decides.
+        """The value of ``Connection.autocommit``: True, or -1 if ``isolation_level`` decides.
 
-        That -1 is false unless each statement is a transaction of its own.
+        That -1 is falsy unless each statement commits by itself.
         """
         if not self.autocommit:
             return BY_LEVEL
         return True if self.isolation_level is not None else int(BY_LEVEL)
 
     def set_control(self, value: int) -> None:
-        """Take what was given to ``Connection.autocommit``, when nothing is open."""
+        """Apply a value that was assigned to ``Connection.autocommit``."""
         if value not in {True, False, -1}:
             raise ValueError("autocommit is True, False or sqlite3.LEGACY_TRANSACTION_CONTROL")
         if int(value) == -1:
@@ -127,7 +128,7 @@ class Session:
             self.isolation_level = "DEFERRED"
 
     async def connect(self) -> None:
-        """See that the database answers; make it if there is none and the settings ask for it."""
+        """Check that the database responds. Create it if it is missing and the settings say so."""
         try:
             await self._contact(self.consistency)
         except OperationalError as error:
@@ -137,7 +138,7 @@ class Session:
             await self._contact(self.consistency)
 
     async def execute(self, sql: str, values: Values, consistency: str | None = None) -> Rows:
-        """Run one statement once."""
+        """Run one statement with one set of parameters, and return its result."""
         if self._commit_failure is not None and statements.verb(sql) not in {"COMMIT", "END"}:
             self._commit_failure = None
         repeated = self._repeated.get(sql)
@@ -194,12 +195,12 @@ class Session:
             raise
 
     def _reads_alone(self) -> bool:
-        """Tell whether a query belongs to no transaction."""
+        """Return whether a query would run outside of any transaction."""
         holds = not self.autocommit and self.isolation_level == "IMMEDIATE"
         return self._transaction is None and not holds and not self.closed
 
     async def execute_many(self, sql: str, runs: Iterable[Values]) -> Rows:
-        """Run one statement for each of ``runs``, all of them or none, in few requests."""
+        """Run one statement for each parameter set in ``runs``, atomically and in few requests."""
         self._check_usable()
         verb = statements.verb(sql)
         if verb in CONTROL or verb in SAVEPOINTS or statements.reads(sql):
@@ -213,10 +214,10 @@ class Session:
         return rows
 
     async def execute_script(self, script: str) -> None:
-        """Commit what is open, then run each statement, all of them or none.
+        """Commit the open transaction, then run the statements of a script atomically.
 
-        A script with BEGIN, COMMIT or SAVEPOINT decides for itself what belongs together. Pragmas
-        of the connection hold from where they stand, so what is between them belongs together.
+        A script with BEGIN, COMMIT or SAVEPOINT controls its own transactions. A pragma of the
+        connection takes effect at its position, so it splits the script into separate transactions.
         """
         self._check_usable()
         await self.commit()
@@ -227,7 +228,7 @@ class Session:
             self.autocommit = before
 
     async def execute_changes(self, texts: Sequence[str]) -> None:
-        """Run statements as ``Script.change_rows`` does. The session must have autocommit."""
+        """Run INSERT, UPDATE and DELETE statements until one fails. Requires autocommit mode."""
         self._check_usable()
         await self._guarded(Script(self, REQUEST_MAX_BYTES // 4).change_rows(texts))
 
@@ -238,7 +239,7 @@ class Session:
             self.kept.ran(statements.verb(sql), result)
 
     async def execute_batch(self, texts: Sequence[str], *, traces: bool) -> int:
-        """Run a prefix of the statements in the open transaction; return its length, maybe 0.
+        """Run a prefix of the statements in the open transaction, and return its length (maybe 0).
 
         The statements before one that fails stay in effect. Their rows are discarded.
         """
@@ -263,7 +264,7 @@ class Session:
         raise failure.pop()
 
     async def probe(self, sql: str) -> tuple[Any, ...] | None:
-        """Return the first row of a query of the driver's own; None if it is refused."""
+        """Run an internal query and return its first row, or None if the server refuses it."""
         try:
             if self._transaction is None:
                 rows = await self._own_query(_statement(sql), Consistency())
@@ -276,7 +277,7 @@ class Session:
         return (await rows.take())[0]
 
     async def write_blob(self, pieces: Iterable[sql_pb2.TransactRequest.WriteBlob]) -> None:
-        """Overwrite parts of a blob, in the open transaction or all in one of their own."""
+        """Write chunks of a blob. In autocommit mode they share one new transaction."""
         self._check_usable()
         self.kept.check_writes()
 
@@ -288,7 +289,7 @@ class Session:
         await self._guarded(self._in_own_transaction(write) if alone else write())
 
     async def restore(self, path: str, progress: Callable[[int], Any]) -> None:
-        """Replace the database with a file that does not change; see ``restore.upload``."""
+        """Replace the database with the file at ``path``, which must not change meanwhile."""
         self._check_usable()
         self.kept.check_writes()
         self._keys.renew()  # so that no upload is wasted on a client that servers have evicted
@@ -327,7 +328,8 @@ class Session:
         )
         transaction = await self._under_new_key(lambda key: self._start(begin, key, first))
         self._rests_on, self._reads = self._reads, Reads()
-        self._transaction = transaction  # so that the caller has to roll back if it is lost
+        # Set first, so that the caller must roll back if it is lost.
+        self._transaction = transaction
         await self._see_what_it_rests_on(transaction)
 
     async def _start(
@@ -337,7 +339,7 @@ class Session:
         try:
             return await Transaction.start(self.servers, begin, first)
         except OperationalError as error:
-            if str(error).startswith(TIMED_OUT):  # the server could not let it begin
+            if str(error).startswith(TIMED_OUT):  # the leader did not get the write lock in time
                 raise locked(TIMED_OUT) from None
             raise
 
@@ -361,18 +363,20 @@ class Session:
         self._keys.renew()  # the age of the key may have been the cause
 
     async def _see_what_it_rests_on(self, begun: Transaction) -> None:
-        """Raise TransactionLost if what was read before a transaction is no longer true."""
+        """Raise TransactionLost if data that was read before the transaction has changed since."""
         self._keys.saw(begun.version)
         if not (begun.reads_hold or self._rests_on.hold_at(begun.version)):
             begun.lost, begun.repeatable = True, False
-            await begun.rollback()  # last: the caller may be cancelled in it
+            await begun.rollback()  # last, because the caller may be cancelled here
             raise changed_meanwhile()
 
     async def commit(self) -> None:
-        """Commit the transaction if there is one. Raises as ``Transaction.commit`` does.
+        """Commit the transaction if there is one.
 
-        An interrupted call leaves the transaction in place, so that a retry reports its outcome.
-        A retry of a call that failed raises the same error: it must not look like a success.
+        Raises the errors of ``ClientTransaction.commit``.
+
+        An interrupted call leaves the transaction in place, so that a retry reports its outcome. A
+        retry of a call that failed raises the same error: it must not look like a success.
         """
         self._check_open()
         if self._transaction is None and self._commit_failure is not None:
@@ -409,9 +413,9 @@ class Session:
         self.kept.committed(transaction.version, version)
 
     async def _anew(self, lost: Transaction) -> Transaction:
-        """Return a transaction that its program can not tell from the one that was lost.
+        """Replay a lost transaction and return its replacement.
 
-        Raises TransactionLost if there can be none.
+        Raises TransactionLost if the replay fails or returns different results.
         """
         for _ in range(REPEATS_MAX):
             again = await lost.anew(self._under_new_key)
@@ -422,7 +426,10 @@ class Session:
         raise TransactionLost("the transaction was lost again and again; run it again")
 
     async def rollback(self) -> None:
-        """Undo the transaction if there is one, unless an interrupted commit has taken effect."""
+        """Roll back the transaction, if any.
+
+        An interrupted commit may already have taken effect.
+        """
         self._check_open()
         self._reads, self._commit_failure = Reads(), None
         transaction, self._transaction = self._transaction, None
@@ -434,7 +441,7 @@ class Session:
                 transaction.end()
 
     async def interrupt(self) -> None:
-        """(any thread) End the statement that runs, be it here or on a server."""
+        """Interrupt the running statement, in the client and on the server. Thread-safe."""
         self._check_open()
         self.servers.interrupt()
         if self._keys.newest:
@@ -448,7 +455,7 @@ class Session:
                 await beside.close()
 
     async def close(self) -> None:
-        """Undo what is open and end the connection; nothing happens the second time."""
+        """Close the session, which rolls back its transaction. Further calls do nothing."""
         if not self.closed:
             self.closed = True
             if self._transaction is not None:
@@ -456,7 +463,7 @@ class Session:
             await self.servers.close()
 
     def abandon(self) -> None:
-        """Let go of an open transaction at once, without waiting for a server."""
+        """Mark the session as closed and drop its transaction, without waiting for a server."""
         self.closed = True
         if self._transaction is not None:
             self._transaction.end()
@@ -469,7 +476,7 @@ class Session:
             text = f"no such savepoint: {control.savepoint}"
             raise OperationalError(text, ERROR, "SQLITE_ERROR")
         if control.verb == "RELEASE" and self._is_outermost(control.key):
-            await self.commit()  # refused, it stays open with its savepoint
+            await self.commit()  # if it fails, the transaction and its savepoint stay open
             return sql_pb2.Result()
         if begins:
             await self.begin()
@@ -486,7 +493,7 @@ class Session:
         return result
 
     async def _run(self, verb: str, pieces: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
-        """Run one statement, its parameters in pieces, and add up what it changed."""
+        """Run one statement, with its parameter sets in chunks, and update the change counters."""
         begins = self._transaction is None and self._begins(verb, pieces[0].sql)
         if begins:
             self.trace("BEGIN")
@@ -503,7 +510,7 @@ class Session:
         return result
 
     async def _alone(self, pieces: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
-        """Run one statement as a transaction; in one request if its rows have room there."""
+        """Run one statement as its own transaction, in a single request if its result fits."""
         if len(pieces) == 1:
             try:
                 (result,) = await self._at_once(pieces)
@@ -515,12 +522,12 @@ class Session:
         return await self._in_own_transaction(lambda: self._in_transaction(pieces))
 
     def _is_outermost(self, name: str) -> bool:
-        """Tell whether the newest savepoint of this name has begun the open transaction."""
+        """Return whether the newest savepoint with this name began the open transaction."""
         names = (self._savepoints or []) if self._transaction is not None else []
         return names[:1] == [name] and name not in names[1:]
 
     def _begins(self, verb: str, sql: str) -> bool:
-        """Tell whether a statement begins a transaction: in sqlite3, only one that changes rows."""
+        """Return whether a statement implicitly begins a transaction. In sqlite3, only DML does."""
         if self.autocommit or verb in CHANGES:
             return not self.autocommit
         if self.isolation_level == "IMMEDIATE":
@@ -548,9 +555,9 @@ class Session:
         return total
 
     async def _ask(self, request: Request) -> sql_pb2.Result:
-        """Return what a request comes to in the transaction, which it begins if need be.
+        """Send a request in the transaction, which begins if necessary, and return its result.
 
-        If that is lost meanwhile, it and all that was asked before is run anew.
+        If the transaction is lost meanwhile, it is replayed, including this request.
         """
         if self._transaction is None:
             await self._begin(request)
@@ -568,7 +575,7 @@ class Session:
         raise AssertionError("the last attempt returns or raises")
 
     def _forget_ended(self) -> None:
-        """Let go of a transaction that a statement itself has ended, as OR ROLLBACK does."""
+        """Forget a transaction that a statement has rolled back, as INSERT OR ROLLBACK can."""
         transaction = self._transaction
         if transaction is not None and not transaction.open and not transaction.lost:
             self._transaction = None
@@ -615,7 +622,7 @@ class Session:
             return Rows(answer.columns, from_rows(answer))
 
         async def once(wire: Wire, metadata: Metadata, left_s: float) -> tuple[Stream, Any]:
-            del left_s  # rows may be taken for as long as the caller likes
+            del left_s  # the caller may fetch rows for as long as it likes
             stream = await wire.listen(QUERY, request, metadata)
             response = await stream.receive()
             if response is None:
@@ -629,7 +636,7 @@ class Session:
     async def _repeat(
         self, repeated: Repeated, sql: str, values: Values, wanted: Consistency
     ) -> Rows:
-        """Ask once more what had a short answer; if there is none now, as if for the first time."""
+        """Run a cached query on the fast path, and fall back to the general path if that fails."""
         names = () if type(values) in SEQUENCES else statements.parameter_names(sql)
         request = repeated.asked(values, names, wanted, self.kept.counts)
         self.trace(sql)
@@ -643,7 +650,7 @@ class Session:
         return await self._query(sql_pb2.QueryRequest.FromString(request).statement, wanted)
 
     async def _short_answer(self, request: sql_pb2.QueryRequest) -> Any:
-        """Return the answer if it is a short one, None if it has to be taken as a stream."""
+        """Return the response if the result fits into one message, or None if it needs a stream."""
         known = hash(request.statement.sql)
         if known in self._streamed:
             return None
@@ -659,13 +666,13 @@ class Session:
         return None
 
     def _saw(self, response: sql_pb2.QueryResponse, wanted: Consistency) -> None:
-        """Take from an answer what later writes rest on. Raises what fits the statement's error."""
+        """Record the version and the tables that a query has read. Raises the query's error."""
         refused = response.HasField("error")
         if wanted.level == sql_pb2.LINEARIZABLE:
             if not refused:
                 self._keys.saw(response.version)
             counts = not self.autocommit and self.isolation_level == "SERIALIZABLE"
-            if counts:  # that there is no such table, too
+            if counts:  # even "no such table" is a read
                 self._reads.add(response)
         if refused:
             raise from_statement(response.error)
@@ -679,7 +686,7 @@ class Session:
             self._reads = before
 
     async def _contact(self, wanted: Consistency) -> None:
-        """Check that the database responds and, if the read is linearizable, note its version."""
+        """Check that the database responds and, if the read is linearizable, record its version."""
         try:
             (await self._own_query(NOTHING, wanted)).close()
         except OperationalError as error:
@@ -744,7 +751,7 @@ def _statement(sql: str) -> sql_pb2.Statement:
 
 
 def _pieces(sql: str, runs: Iterable[Values]) -> Iterator[sql_pb2.Statement]:
-    """Yield the statement with as many parameters at a time as a request may hold."""
+    """Yield copies of the statement, each with as many parameter sets as fit into a request."""
     piece, size_bytes, names = _statement(sql), 0, statements.parameter_names(sql)
     for run in runs:
         parameters = piece.parameters.add()
@@ -760,11 +767,11 @@ def _pieces(sql: str, runs: Iterable[Values]) -> Iterator[sql_pb2.Statement]:
         yield piece
 
 
-# --- sessions with servers, the way to which is loaded for the first one --------------------------
+# --- opening sessions; the network code is imported on first use ----------------------------------
 def open_session(settings: Settings, dial: Callable[[str], Wire] | None = None) -> Session:
-    """Return a session whose coroutines never suspend; ``dial`` replaces the default transport.
+    """Return a session whose coroutines never suspend. ``dial`` replaces the default transport.
 
-    Raises InterfaceError if a file of the settings can not be read.
+    Raises InterfaceError if a TLS file of the settings cannot be read.
     """
     if dial is not None:
         return Session(settings, Servers(settings, dial))
@@ -776,7 +783,10 @@ def open_session(settings: Settings, dial: Callable[[str], Wire] | None = None) 
 
 
 def open_async_session(settings: Settings) -> Session:
-    """Return a session for the running event loop; raises as ``open_session`` does."""
+    """Return a session for the running event loop.
+
+    Raises InterfaceError if a TLS file of the settings cannot be read.
+    """
     from dqlite_py.client.calls import AsyncCallWire
     from dqlite_py.client.lines import async_dial
 

@@ -350,7 +350,10 @@ class Transaction:
 
 
 def _exchanges(request: Request, response: Any) -> list[tuple[Request, Any]]:
-    """Return the steps to record for a replay. A batch is split, because older leaders refuse it."""
+    """Return the steps to record for a replay.
+
+    A batch is split, because older leaders refuse it.
+    """
     if not request.HasField("batch"):
         return [(request, response)]
     responses = [sql_pb2.TransactResponse(result=result, open=True) for result in response.results]

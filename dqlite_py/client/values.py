@@ -125,7 +125,10 @@ def without_type(name: str) -> str:
 def shape(
     description: Sequence[tuple[Any, ...]] | None, text_factory: Any, detect_types: int
 ) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
-    """Return a function that applies converters and ``text_factory`` to a row; None if none apply."""
+    """Return a function that applies converters and ``text_factory`` to a row.
+
+    None if none apply.
+    """
     own = converters(description or (), detect_types) if detect_types else []
     if text_factory is str and not any(own):
         return None

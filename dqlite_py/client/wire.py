@@ -1,8 +1,8 @@
-"""What the driver needs of a way to talk to one server.
+"""The interface between the driver's logic and a transport to one server.
 
-The driver's logic is written once, as coroutines over this interface. ``blocking`` answers within
-the call, so that its coroutines never suspend and ``finish`` runs them to their end without an
-event loop; ``asynchronous`` suspends as usual.
+The logic is written once, as coroutines over ``Transport``. A blocking transport completes each
+operation without suspending, so ``run_blocking`` can run these coroutines without an event loop. An
+asyncio transport suspends as usual.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Metadata = Sequence[tuple[str, str]]
 
 
 class Method(NamedTuple):
-    """A call of the service: its path and what it answers with."""
+    """A gRPC method: its path and the type of its responses."""
 
     path: str
     response: type[Message]
@@ -45,14 +45,15 @@ AUTHENTICATE = Method("/etcdserverpb.Auth/Authenticate", rpc_pb2.AuthenticateRes
 
 
 READS = frozenset((QUERY, READ))
-STATEMENTS = frozenset((EXECUTE, READ))  # which take as long as they take
+STATEMENTS = frozenset((EXECUTE, READ))  # these calls get no deadline
 
 
 class CallFailed(Exception):
-    """A call ended with a status other than OK.
+    """A call has ended with a gRPC status other than OK.
 
-    ``code`` is gRPC's name of it. ``unsent`` tells that no server has seen the call, ``lasting``
-    that it would fail later, too: the settings do not fit the server.
+    ``code`` is the name of the status. ``was_not_sent`` means that no server has seen the call.
+    ``is_permanent`` means that a retry on this server would fail too, because the settings do not
+    match the server.
     """
 
     def __init__(self, code: str, detail: str, *, lasting: bool = False) -> None:
@@ -64,16 +65,17 @@ class CallFailed(Exception):
 
 
 class Interrupted(CallFailed):
-    """A call that another thread has ended with ``Wire.interrupt``: it is not to be repeated."""
+    """A call that another thread has aborted with ``Transport.interrupt``. It is not retried."""
 
     def __init__(self) -> None:
         super().__init__("CANCELLED", "interrupted")
 
 
 class CallerTimeout(BaseException):
-    """Carries a TimeoutError that a signal handler raised during a blocking call to ``finish``.
+    """A wrapper for a TimeoutError that a signal handler raised during a blocking call.
 
-    TimeoutError is an OSError, which the driver would take for a network failure and retry.
+    TimeoutError is an OSError, which the driver would take for a network failure and retry. The
+    wrapper carries it past the retry logic, and ``run_blocking`` raises it again.
     """
 
     def __init__(self, error: TimeoutError) -> None:
@@ -91,52 +93,55 @@ def raise_if_callers(error: TimeoutError, started_s: float, timeout_s: float | N
 
 
 class Stream(Protocol):
-    """A call in which messages come one after the other."""
+    """The client's end of a streaming call."""
 
     async def send(self, message: Message) -> None:
         """Send one more request. Raises CallFailed if the call has ended."""
 
     async def receive(self) -> Any:
-        """Return the next response, None after the last. Raises CallFailed."""
+        """Return the next response, or None after the last one. Raises CallFailed."""
 
     def cancel(self) -> None:
-        """End the call, so that ``receive`` raises CallFailed; nothing happens if it has ended."""
+        """Cancel the call, so that ``receive`` raises CallFailed. Does nothing if it has ended."""
 
 
 class Wire(Protocol):
-    """The way to one server."""
+    """A channel for calls to one server, over the network or inside the process."""
 
     async def ask(
         self, method: Method, request: Message, metadata: Metadata, timeout_s: float | None
     ) -> Any:
-        """Return the one response, however long it takes without a timeout. Raises CallFailed."""
+        """Send one request and return its response. Raises CallFailed.
+
+        If ``timeout_s`` is None, the call has no deadline.
+        """
 
     async def again(self, method: Method, request: bytes, metadata: Metadata) -> bytes | None:
-        """Return the response to a request like the one before, which may happen twice.
+        """Send an encoded, idempotent request on the fast path, and return the encoded response.
 
-        None if there is a reason to use ``ask``, whatever it is. Raises CallFailed.
+        Return None if the caller must use ``call_unary`` instead. Raises CallFailed.
         """
 
     async def converse(
         self, method: Method, requests: Sequence[Message], metadata: Metadata
     ) -> Stream:
-        """Begin a call with many requests, the first of which are here."""
+        """Open a bidirectional stream and send its first requests."""
 
     async def listen(self, method: Method, request: Message, metadata: Metadata) -> Stream:
-        """Begin a call with one request and many responses."""
+        """Open a call with one request and a stream of responses."""
 
     async def pause(self, seconds: float) -> None:
-        """Return after ``seconds``."""
+        """Wait for ``seconds``, by blocking or suspending as the transport requires."""
 
     def interrupt(self) -> None:
-        """(any thread) Let all calls that only read end with Interrupted."""
+        """Make all calls that only read fail with ``CallInterrupted``. Thread-safe."""
 
     async def close(self) -> None:
-        """End all calls and the connection."""
+        """Cancel all calls and close the connections."""
 
 
 def finish(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Return the result of a coroutine that rests on a blocking wire."""
+    """Run a coroutine that uses only blocking transports, and return its result."""
     try:
         coroutine.send(None)
     except StopIteration as done:

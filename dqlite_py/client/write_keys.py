@@ -34,7 +34,7 @@ class WriteKeys:
 
     @property
     def needs_version(self) -> bool:
-        """Whether ``observe_version`` must receive a current version before the next key is made."""
+        """Whether ``observe_version`` needs a current version before the next key is made."""
         return time.monotonic() - self._version_s > VERSION_OLD_S
 
     def saw(self, version: int) -> None:

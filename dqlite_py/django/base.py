@@ -29,7 +29,10 @@ _HAS_PORT: Final = re.compile(r"([^:]+|\[[^]]*\]):\d+")
 
 
 def url_of(settings: Mapping[str, Any]) -> str:
-    """Return the driver's URL for an entry of ``DATABASES``. PORT applies to hosts without a port."""
+    """Return the driver's URL for an entry of ``DATABASES``.
+
+    PORT applies to hosts without a port.
+    """
     hosts = [host.strip() for host in str(settings["HOST"]).split(",") if host.strip()]
     if port := settings["PORT"]:
         hosts = [host if _HAS_PORT.fullmatch(host) else f"{host}:{port}" for host in hosts or [""]]
@@ -61,7 +64,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
     ops_class = DatabaseOperations
 
     def get_connection_params(self) -> dict[str, Any]:
-        """Return the arguments for ``dqlite_py.connect``. OPTIONS may contain any of its settings."""
+        """Return the arguments for ``dqlite_py.connect``.
+
+        OPTIONS may contain any of its settings.
+        """
         settings = self.settings_dict
         if not settings["NAME"]:
             raise ImproperlyConfigured("settings.DATABASES needs the NAME of a database")

@@ -20,7 +20,7 @@ class DatabaseOperations(operations.DatabaseOperations):
     """Django's SQLite operations, with batches limited by size and fewer round trips."""
 
     def bulk_batch_size(self, fields: Sequence[Any], objs: Sequence[Any]) -> int:
-        """Return how many objects fit into one statement, given the limits on parameters and bytes."""
+        """Return how many objects fit into one statement, by parameter count and by size."""
         most: int = super().bulk_batch_size(fields, objs)
         names = [name for field in fields if (name := getattr(field, "attname", None))]
         largest = max((_size(one, names) for one in objs), default=0)
@@ -31,7 +31,10 @@ class DatabaseOperations(operations.DatabaseOperations):
         return []
 
     def execute_sql_flush(self, sql_list: Sequence[str]) -> None:
-        """Empty all tables in one script. A site may have hundreds, and may flush after every test."""
+        """Empty all tables in one script.
+
+        A site may have hundreds, and may flush after every test.
+        """
         if self.connection.in_atomic_block:
             super().execute_sql_flush(sql_list)
             return

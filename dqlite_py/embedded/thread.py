@@ -31,7 +31,10 @@ ELSEWHERE: Final = (
 
 
 class MemberThread:
-    """A thread that runs one member until it is stopped or fails. Other threads call its methods."""
+    """A thread that runs one member until it is stopped or fails.
+
+    Other threads call its methods.
+    """
 
     def __init__(self, config: ServerConfig, failed: Callable[[BaseException], None]) -> None:
         """``failed`` is called on the member's thread if the member fails after it has started."""

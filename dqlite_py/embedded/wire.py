@@ -265,7 +265,7 @@ class InsideSession(Session):
         self.lending = Lending()
 
     async def execute(self, sql: str, values: Values, consistency: str | None = None) -> Rows:
-        """Run one statement, directly if it is an eligible read and through the member otherwise."""
+        """Run one statement, directly if it is an eligible read, else through the member."""
         wanted = consistency or self.settings.consistency
         if not (type(values) in PLAINS and wanted in HERE and self._reads_here(sql, wanted)):
             return await super().execute(sql, values, consistency)
@@ -325,7 +325,10 @@ class InsideSession(Session):
         return statements.reads(sql) and not asks_connection(sql)
 
     def _is_newest(self) -> bool:
-        """Block until all acknowledged writes are visible on this member. Return False on failure."""
+        """Block until all acknowledged writes are visible on this member.
+
+        Return False on failure.
+        """
         try:
             self._member.submit(self._member.newest()).result()
         except (DqliteError, CancelledError):
@@ -346,5 +349,8 @@ def _converted(convert: Callable[[Any], Any], sql: str, values: Values) -> Value
 
 
 def open_async_session(settings: Settings, member: MemberThread) -> Session:
-    """Return an asyncio session on an embedded member. It never runs SQLite on the caller's loop."""
+    """Return an asyncio session on an embedded member.
+
+    It never runs SQLite on the caller's loop.
+    """
     return Session(settings, Servers(settings, lambda _address: AsyncInsideWire(member)))

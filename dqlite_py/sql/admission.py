@@ -52,7 +52,10 @@ class Ticket:
     __slots__ = ("_amount", "_quota", "tenant")
 
     def __init__(self, quota: FairQuota, tenant: Tenant, amount: int) -> None:
-        """Take ``amount`` from the quota. Raises TooManyRequests if the tenant's share is used up."""
+        """Take ``amount`` from the quota.
+
+        Raises TooManyRequests if the tenant's share is used up.
+        """
         quota.take(tenant, amount)
         self._quota, self.tenant, self._amount = quota, tenant, amount
 

@@ -25,7 +25,10 @@ _MEMBER_BYTES: Final = 8
 
 
 class Clients:
-    """The transactions whose clients are connected to this member, and a query for other members'."""
+    """A registry of the transactions whose clients are connected to this member.
+
+    The leader queries the registries of the other members through ``find_disconnected``.
+    """
 
     def __init__(self, replica: ReplicaPort, new_id: Callable[[int], bytes]) -> None:
         """``new_id(n)`` returns ``n`` random bytes."""
@@ -50,7 +53,7 @@ class Clients:
         return packed
 
     def member_of(self, number: bytes) -> int:
-        """Return the ID of the member that a transaction came through; 0 for this one or unknown."""
+        """Return the member that a transaction came through, or 0 if this one or unknown."""
         member_id = int.from_bytes(number[_RANDOM_BYTES:], "big")
         return 0 if member_id == self._replica.member_id else member_id
 

@@ -1,11 +1,12 @@
-"""A feed of what changes in a database: each committed transaction once, in order.
+"""The change feed of a database: every committed transaction, exactly once and in order.
 
-The leader writes changes down beside the rows (``sqlite/change_log``). So every member has them as
-soon as it has the rows, and a reader goes on at any member from the last position that it was told.
-Nothing waits in memory for a reader: it asks for the next piece when it has taken the last one.
+The leader records changes in a hidden table of the same database (``sqlite/change_log``). Every
+member therefore has the changes as soon as it has the rows, and a client can resume on any member
+from the last position that it received. Nothing is buffered for a client: the next chunk is read
+only after the previous one was sent.
 
 A member's own copy may be stale, so it proves neither that a position is invalid nor that nothing
-has changed. So ``Follower.catch_up`` precedes a feed's first read and each heartbeat.
+has changed. That is why ``FeedReader.catch_up`` precedes a feed's first read and each heartbeat.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.sqlite import change_log
 from dqlite_py.sqlite.change_log import Piece
 
-READ_BYTES: Final = 64 << 10  # of changes at once, unless one is larger
-_READ_COST_S: Final = 0.0001  # roughly, on the event loop
-_HALFWAY: Final = "m"  # ends a position that is within a transaction
-_DIGITS: Final = 16  # of a position in the log
-SILENT_S: Final = 10.0  # between heartbeats, and between checks that this member is current
+READ_BYTES: Final = 64 << 10  # per read, unless a single chunk is larger
+_READ_COST_S: Final = 0.0001  # estimated event loop time per read
+_HALFWAY: Final = "m"  # marks a position inside a transaction
+_DIGITS: Final = 16  # hexadecimal digits of a position
+SILENT_S: Final = 10.0  # also the interval of staleness checks
 # How many election timeouts a member without a leader waits before it ends a feed. A new feed
 # fails soon, so that its client has time for the other servers. An open one outlasts a failover.
 _OPENING_ELECTION_TIMEOUTS: Final = 1
@@ -46,15 +47,15 @@ Change = dict[str, Any]
 
 
 class NothingKept(RequestRefused):
-    """No changes of the database are written down."""
+    """The change log is not enabled for the database."""
 
 
 class UnknownPosition(RequestRefused):
-    """A position is not one of this database's."""
+    """The position from which a feed should resume does not belong to this database."""
 
 
 class NotKept(RequestRefused):
-    """What followed a position is not there any more; ``position`` is the newest."""
+    """The changes after the requested position have expired. ``position`` is the newest one."""
 
     FIELDS = ("position",)
     position: str
@@ -62,10 +63,10 @@ class NotKept(RequestRefused):
 
 @dataclass(slots=True)
 class Event:
-    """A committed transaction, or a part of it if there is ``more``.
+    """A committed transaction in a change feed, or a part of one if ``more`` is true.
 
-    ``changes`` is None in a heartbeat. It is empty in a part that only ends a transaction.
-    A feed that resumes at ``position`` misses nothing and repeats nothing.
+    ``changes`` is None in a heartbeat, and empty in a part that only ends a transaction. A feed
+    that resumes at ``position`` misses nothing and repeats nothing.
     """
 
     position: str
@@ -74,7 +75,7 @@ class Event:
 
 
 class Feeds:
-    """The feeds of one member's clients. Event loop only."""
+    """The change feeds that one member serves to its clients. Event loop only."""
 
     def __init__(self, replica: Replica, book: AuthBook, admission: Admission) -> None:
         self.admission = admission
@@ -84,16 +85,13 @@ class Feeds:
         self._prefix = f"{replica.cluster_id & 0xFFFFFFFF:08x}-"
 
     def position(self, number: int, *, halfway: bool = False) -> str:
-        """Return a position as clients know it: those of one cluster are in order as texts.
-
-        ``halfway`` is one within a transaction.
-        """
+        """Format a change log position for clients. Positions of one cluster sort as strings."""
         return f"{self._prefix}{number:0{_DIGITS}x}{_HALFWAY if halfway else ''}"
 
     def number(self, position: str) -> tuple[int, bool]:
-        """Return a position's number, and whether it is within a transaction.
+        """Return the number in a position string, and whether it lies inside a transaction.
 
-        Raises UnknownPosition if another cluster gave it.
+        Raises UnknownPosition if the string is malformed or comes from another cluster.
         """
         digits = position.removeprefix(self._prefix).removesuffix(_HALFWAY)
         if len(digits) != _DIGITS or set(digits) - set(hexdigits):
@@ -101,29 +99,29 @@ class Feeds:
         return int(digits, 16), position.endswith(_HALFWAY)
 
     def stop(self) -> None:
-        """End all feeds with ServerStopped; their readers go on elsewhere."""
+        """End all feeds with ServerStopped, so that their clients resume on another member."""
         self.are_over = True
         databases = self.replica.databases
         for database in databases.listed():
             _machine(databases, database.name).tell_change()
 
     def follow(self, database: str, tables: Collection[str], since: str) -> Follower:
-        """Return a reader, which the caller closes; see ``Follower``."""
+        """Return a new ``FeedReader`` for the database. The caller must close it."""
         return Follower(self, database, tables, since)
 
 
 class _Place(NamedTuple):
-    """How far a reader has come."""
+    """The point in the change log up to which a feed has been read."""
 
     number: int
-    is_halfway: bool = False  # its client has been told a part of a transaction
+    is_halfway: bool = False  # the client has only a part of a transaction
 
 
 class Follower:
-    """One reader, who asks for one lot of events after the other."""
+    """The server-side cursor of one client's change feed. It returns events in batches."""
 
     def __init__(self, feeds: Feeds, database: str, tables: Collection[str], since: str) -> None:
-        """Without ``tables`` all are followed; without ``since`` from what is newest.
+        """Follow ``tables`` (all if empty) from position ``since`` (the newest if empty).
 
         Raises UnknownPosition.
         """
@@ -131,12 +129,12 @@ class Follower:
         self._database = database
         self._tables = frozenset(name.lower() for name in tables)
         self._place = _Place(*feeds.number(since)) if since else None
-        self._seen = 0  # the newest entry before the last read
+        self._seen = 0  # the database's newest log index before the last read
         self._has_caught_up = False
-        self._ticket: Ticket | None = None  # from the first read on, when the user is known
+        self._ticket: Ticket | None = None  # taken at the first read, when the user is known
 
     def close(self) -> None:
-        """Release this reader's place among the member's feeds."""
+        """Release this reader's share of the member's quota of feeds."""
         if self._ticket is not None:
             self._ticket.close()
 
@@ -150,7 +148,7 @@ class Follower:
         timeout_s = None if replica.leader_id else timeouts * replica.election_timeout_s
         try:
             async with asyncio.timeout(timeout_s):
-                await replica.barrier()  # which has the request timeout
+                await replica.barrier()  # the barrier itself applies the request timeout
         except TimeoutError:
             raise NoLeader from None
         self._has_caught_up = True
@@ -177,7 +175,7 @@ class Follower:
             require_read(await feeds.book.known(), caller, name)
             with charged_to(tenant):
                 events, reached, last = await self._read()
-            # Again: what was found may be newer than the state that permitted it.
+            # Check again: the changes may be newer than the permissions checked above.
             require_read(await feeds.book.known(), caller, name)
             self._place = reached
             if events or reached.number == last:
@@ -193,7 +191,7 @@ class Follower:
         return Event(position, changes, place.is_halfway)
 
     async def news(self, timeout_s: float) -> bool:
-        """Wait up to ``timeout_s`` for a change; return whether there may be more to read."""
+        """Wait up to ``timeout_s`` for a change, and return whether there may be more to read."""
         if not self._has_news():
             machine = _machine(self._feeds.replica.databases, self._database)
             await asyncio.wait([machine.next_change()], timeout=timeout_s)
@@ -204,7 +202,7 @@ class Follower:
         return feeds.are_over or feeds.replica.databases.newest(self._database) != self._seen
 
     async def _read(self) -> tuple[list[Event], _Place, int]:
-        """Return the next events, the place behind them, and the last position in the log."""
+        """Return the next events, the position after them, and the last position in the log."""
         databases, place = self._feeds.replica.databases, self._place
         self._seen = databases.newest(self._database)
 
@@ -212,7 +210,7 @@ class Follower:
             ends = change_log.ends(session)
             if ends is None or place is None or not ends[0] - 1 <= place.number < ends[1]:
                 return ends, [], place
-            # Here, on a reader's thread: the event loop has others to serve.
+            # Decode here, on the reader thread, to keep the event loop free.
             return ends, *self._events(place, change_log.after(session, place.number, READ_BYTES))
 
         try:
@@ -235,7 +233,7 @@ class Follower:
         return events, reached, last
 
     def _events(self, place: _Place, found: Sequence[Piece]) -> tuple[list[Event], _Place]:
-        """(reader) Return the changes behind a place, and where they end."""
+        """(reader) Decode chunks of the change log into events, and return the new position too."""
         events: list[Event] = []
         changes: list[Change] = []
         for piece in found:
@@ -249,7 +247,10 @@ class Follower:
 
 
 def told(data: bytes, wanted: Collection[str] = ()) -> Iterator[Change]:
-    """Yield the changes of a piece; of the ``wanted`` tables only, in small letters, if given."""
+    """Yield the changes in one chunk of the change log.
+
+    If ``wanted`` is not empty, only the changes of these tables (named in lower case) are yielded.
+    """
     unpacker = msgpack.Unpacker(max_buffer_size=max(1, len(data)))
     unpacker.feed(data)
     tables = [
@@ -271,9 +272,10 @@ def told(data: bytes, wanted: Collection[str] = ()) -> Iterator[Change]:
 
 
 def _renamed_into(sql: str, names: Sequence[str], wanted: Collection[str]) -> str:
-    """Return the followed name that a statement gives to a table that was not followed, if any.
+    """Return the new name if ``sql`` renames an unfollowed table to a followed name, else "".
 
-    Migrations rebuild a table that way, and the feed has filtered out the rows of the new table.
+    Migrations rebuild a table this way. The feed has filtered out the rows that were copied into
+    the new table, so the client must read that table again.
     """
     words = [token.group().strip("'\"`[]").lower() for token in sqltext.tokens(sql)]
     match [word for word in words if word != ";"]:
@@ -290,7 +292,7 @@ def _row_change(
     op = "insert" if old is None else "delete" if new is None else "update"
     change: Change = {"op": op, "table": table}
     if old is not None:
-        change["old"] = dict(zip(columns, old, strict=False))  # it may have its key alone
+        change["old"] = dict(zip(columns, old, strict=False))  # may hold only the key
     if new is not None:
         change["new"] = dict(zip(columns, new, strict=True))
     return change

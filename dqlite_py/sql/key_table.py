@@ -143,7 +143,10 @@ class KeyTable:
     # --- loading and saving ---------------------------------------------------------------------
     @classmethod
     def peek(cls, session: Connection) -> tuple[KeyTable, bool]:
-        """Return the table with its saved accounting, and whether that is current. Writes nothing."""
+        """Return the table with its saved accounting, and whether that is current.
+
+        Writes nothing.
+        """
         try:
             rows = session.execute(_STATE).fetchall()
         except MissingFromSchema:  # the table is missing or has an earlier release's schema

@@ -39,7 +39,7 @@ class InvalidKey(RequestRefused):
 
 
 class KeyForgotten(OutcomeUnknown):
-    """The idempotency key's record may have been deleted, so its request may or may not have run."""
+    """The idempotency key's record may have been deleted, so its request may have run already."""
 
 
 class ResponseEvicted(KeyForgotten):

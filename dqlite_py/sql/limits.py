@@ -96,7 +96,10 @@ class Work:
         return self.stopped or SUPERVISOR.is_interrupted(self) or is_read_stopped()
 
     def is_overdue(self) -> bool:
-        """(watchdog) Check the deadline like ``is_expired``, but from another thread. Never blocks."""
+        """(watchdog) Check the deadline like ``is_expired``, but from another thread.
+
+        Never blocks.
+        """
         clock_id, thread_id = self._thread
         if self.stopped or not thread_id or self._used_s is not time.thread_time:
             return self.stopped

@@ -259,11 +259,14 @@ class SqlMachine:
         self._written = mark
 
     def note(self) -> bytes:
-        """Return the entry metadata: the SQLite version. Followers need nothing else but the pages."""
+        """Return the entry metadata: the SQLite version.
+
+        Followers need nothing else but the pages.
+        """
         return _OWN_NOTE
 
     def placed(self, results: Sequence[Any], index: int, own: bool) -> None:
-        """Assign versions to the outcomes of a batch, and record the entry that the next builds on."""
+        """Assign versions to the outcomes of a batch, and record its log index."""
         self._newest, self._written = index, (False, NONE)
         if self._begins:
             self._begins = False

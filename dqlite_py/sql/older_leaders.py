@@ -1,9 +1,9 @@
-"""Requests that an older leader would run in another way than their client's connection asks.
+"""Compatibility with leaders of the first release, which ignore a client's connection state.
 
-It knows no state of connections. Foreign keys are always enforced there, so rows would be deleted
-with others though a program has switched that off. So a request that says how its connection is
-goes to the leader under a name that such a version does not know, whoever leads by then. What comes
-to the same there is sent again under the old name, and anything else is refused.
+Such a leader always enforces foreign keys, so it would cascade deletes even though the program has
+switched them off. A request with connection state is therefore forwarded under a call name that the
+first release does not know. If the leader rejects that name, a request that would behave
+identically is sent again under the old name, and any other request is refused.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from dqlite_py.sql.machine import refusal
 from dqlite_py.sqlite.connection_state import SWITCHES
 from dqlite_py.sqlite.statements import ERROR, Statements
 
-AS_CONNECTION: Final = ".as_connection"  # behind the name of a call
-_UNKNOWN: Final = "unknown call "  # says every version of one that it does not know
+AS_CONNECTION: Final = ".as_connection"  # appended to the name of a peer call
+_UNKNOWN: Final = "unknown call "  # every release rejects an unknown call with this text
 _COUNTS: Final = re.compile(r"\blast_insert_rowid\b|changes\s*\(", re.IGNORECASE)
 _DECLARES: Final = re.compile(r"\breferences\b", re.IGNORECASE)
 _DECLARED: Final = """SELECT EXISTS (
@@ -36,19 +36,19 @@ _RESULT_BYTES: Final = 1 << 10
 
 
 class OlderLeader:
-    """An older leader that one client's statements go to."""
+    """A check that one client's statements behave correctly on a leader of the first release."""
 
     def __init__(self, name: str, connection: pb.Connection, *, keys_off: bool) -> None:
-        """With ``keys_off`` foreign keys are not to be enforced, and there are none so far."""
+        """``foreign_keys_off`` means that the client has disabled foreign keys and none exist."""
         self._name = name
         self._connection = connection
         self._keys_off = keys_off
-        self._has_run = False  # a statement, so that it knows the counts itself
+        self._has_run = False  # after one statement the leader has its own counters
 
     def check(self, statements: Iterable[str], connection: pb.Connection | None = None) -> None:
-        """Raise StatementError if it would not do with them what the connection asks.
+        """Raise StatementError if the leader would ignore state that the statements depend on.
 
-        ``connection`` is what has become of that.
+        ``connection`` is the client's new connection state, if that has changed.
         """
         self._connection = connection or self._connection
         for name in SWITCHES:
@@ -63,7 +63,7 @@ class OlderLeader:
             self._has_run = True
 
     def refusal(self, ignored: str) -> Exception:
-        """Return the error that says what it would pass over."""
+        """Return the error that names the setting which the leader would ignore."""
         return refusal(ERROR, _PASSED_OVER.format(self._name, ignored))
 
 
@@ -76,10 +76,11 @@ async def call_as_connection(
     connection: pb.Connection,
     statements: Iterable[str] = (),
 ) -> tuple[bytes, OlderLeader | None]:
-    """Run a call on the leader, as ``connection`` asks; return the answer.
+    """Forward a call that carries connection state to the leader.
 
-    And the leader if it is an older one. Raises StatementError, and nothing has happened, if that
-    would not do what is asked.
+    Return the response, and a guard for later statements if the leader runs the first release.
+    Raises StatementError, without any effect, if such a leader would run the statements
+    incorrectly.
     """
     try:
         return await replica.call_leader(method + AS_CONNECTION, payload, timeout_s), None
@@ -98,7 +99,7 @@ async def call_as_connection(
 
 
 def _keys(connection: pb.Connection, session: Session) -> tuple[bool, bool]:
-    """(reader) Tell whether foreign keys are to be enforced, and whether there are any."""
+    """(reader) Return whether the connection enforces foreign keys, and whether any exist."""
     state = values.state(connection)
     run = Statements(session, is_late=bool, result_bytes_max=_RESULT_BYTES, state=state).run
     ((hold,),), ((declared,),) = (run(sql, [()]).rows for sql in ("PRAGMA foreign_keys", _DECLARED))

@@ -1,13 +1,13 @@
-"""One query's answer on its way to a client, while SQLite still looks for the rest of it.
+"""Streaming of a query's rows to a client while SQLite is still producing them.
 
-The reader's thread waits for the client a little, so that nothing is read that nobody wants, and
-the first rows need not compete with the last for the processor. Then it goes on alone: what the
-client has not taken stays in memory as long as it fits, and goes through a file otherwise. So a
-query ends soon, and keeps nobody's pages in the WAL, however slow its client. The thread packs each
-row as it finds it: the event loop has nothing to do for one.
+The reader thread waits briefly for the client (backpressure), so that unwanted rows are not read
+and the first rows do not compete with later ones for the CPU. After that it runs ahead: unsent rows
+stay in memory while they fit, and are spooled to a file otherwise. A query therefore finishes
+quickly and does not pin pages in the WAL, however slow its client is. The reader thread encodes
+each row, so the event loop does no work per row.
 
-The memory is charged to the query's tenant (``admission``). When the tenant's share is used up,
-rows go through the file in small pieces.
+The memory is charged to the query's tenant (see ``admission``). When the tenant's share is used up,
+rows go through the file in small chunks.
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ from dqlite_py.sqlite.statements import INTERRUPTED, TOO_LARGE, Row, StatementEr
 from dqlite_py.sqlite.touched import Tables
 from dqlite_py.system import time_slices
 
-FIRST_BYTES: Final = 8 << 10  # of the first piece; each may have twice as much as the one before
+FIRST_BYTES: Final = 8 << 10  # each later chunk may be twice as large
 PIECE_BYTES: Final = 128 << 10
-PIECE_S: Final = 0.01  # rows that came before wait no longer for more of them
+PIECE_S: Final = 0.01  # how long finished rows wait for their chunk to fill
 MESSAGE_BYTES: Final = 64 << 10
-MESSAGE_ROWS: Final = 500  # others have the event loop between two messages
-MEMORY_BYTES = 1 << 20  # of one answer
-AHEAD_MAX: Final = 6  # pieces that a client finds when it comes for more
-AT_ONCE_BYTES: Final = 64 << 10  # without a look at what the client takes
-PAUSE_FIRST_S: Final = 0.0005  # a client that takes rows at once is not kept waiting...
-PAUSE_MAX_S: Final = 0.004  # ...and a slow one is not looked at all the time
-PAUSES_S_MAX: Final = 2.0  # of one query together
-FILE_BYTES_MAX = 4 << 30  # by so much a query may be ahead of its client
+MESSAGE_ROWS: Final = 500  # the event loop serves other work between messages
+MEMORY_BYTES = 1 << 20  # per query
+AHEAD_MAX: Final = 6
+AT_ONCE_BYTES: Final = 64 << 10  # smaller results never wait for the client
+PAUSE_FIRST_S: Final = 0.0005  # short, so that a fast client does not wait for rows
+PAUSE_MAX_S: Final = 0.004  # longer, so that a slow client is not polled constantly
+PAUSES_S_MAX: Final = 2.0  # per query
+FILE_BYTES_MAX = 4 << 30  # how far a query may run ahead of its client
 OVERTAKEN: Final = refusal(
     INTERRUPTED,
     "interrupted: too much is written for a query that takes so long; ask for less at once",
@@ -55,7 +55,7 @@ BROKE_OFF: Final = refusal(
     "interrupted: the rows broke off, read again; the server needed the room for writes, or has "
     "followed another leader",
 )
-_LARGE_PIECE_BYTES: Final = 32 << 10  # is charged when it is read back from the file
+_LARGE_PIECE_BYTES: Final = 32 << 10  # larger chunks are charged when read back from the file
 # Roughly the time that the event loop needs for one message of packed and of plain rows.
 _PACKED_MESSAGE_S: Final = 0.0001
 _ROWS_MESSAGE_S: Final = 0.001
@@ -65,11 +65,11 @@ _ARRAY_32: Final = 0xDD
 
 
 class _Enough(Exception):
-    """As many rows as were asked for."""
+    """The query has produced as many rows as the client requested."""
 
 
 class Pieces:
-    """A queue of rows between a reader's thread and one client. Whoever asked closes it."""
+    """A queue of one query's rows between a reader thread and a client. The caller closes it."""
 
     def __init__(
         self,
@@ -81,17 +81,17 @@ class Pieces:
         admission: Admission,
         ticket: Ticket,
     ) -> None:
-        """``pause`` lets a reader's thread sleep; see ``SqlLimits.query_s`` for ``limit_s``.
+        """``pause`` makes the reader thread sleep. ``limit_s`` is ``SqlLimits.query_cpu_s``.
 
-        ``close`` releases ``ticket``.
+        The stream takes ownership of ``ticket`` and releases it in ``close``.
         """
         self.tenant = tenant = ticket.tenant
         self._ticket = ticket
         self._memory = admission.memory_for_rows(tenant)
         self._streams = admission.streams
         self._unspooled = admission.unspooled_rows
-        self._unspooled_bytes = 0  # taken from that quota for the piece that is being sent
-        self.version = 0  # of the database, as it was read
+        self._unspooled_bytes = 0  # charged to that quota for the chunk being sent
+        self.version = 0  # the database version that the query read
         self._request = request
         self._spool = spool
         self._now_s = now_s
@@ -100,32 +100,34 @@ class Pieces:
         self._work = Work(request.timeout_ms, limit_s, tenant=tenant.name)
         self._flow: Flow | None = None
         self._closed = False
-        # Of the loop: the query, and whether something has come of it.
+        # Event loop only: the query's task, and an event set when it has rows or has ended.
         self._query: asyncio.Future[int] | None = None
         self._news = asyncio.Event()
-        # Packed rows, or where they are in the file, and their size. Each counter is of one thread.
+        # Each item is a chunk or its offset in the file, and its size. Each of the counters below
+        # is written by only one thread.
         self._queue: deque[tuple[bytes | int, int]] = deque()
         self._put_bytes = self._taken_bytes = 0  # in memory
         self._put_files = self._taken_files = 0
         self._taken = 0
         self._columns: list[tuple[str, str]] = []
-        self._tables: Tables = None  # that it reads
-        self._error: StatementError | None = None  # after all rows, which are void then
-        self._whole: pb.QueryResponse | None = None  # the answer, from the leader
-        self._is_last_resort = False  # the leader is of a version that can not be asked
+        self._tables: Tables = None  # the tables that the query reads
+        self._error: StatementError | None = None  # sent after all rows, and invalidates them
+        self._whole: pb.QueryResponse | None = None  # set if the query was forwarded
+        self._is_last_resort = False  # the leader is too old to accept a forwarded query
         self._pack: Callable[[Any], bytes] = msgpack.Packer().pack
-        self._open: list[bytes] = []  # the rows of the piece that gets the next one
+        self._open: list[bytes] = []  # the encoded rows of the unfinished chunk
         self._piece_bytes = FIRST_BYTES
         self._max_piece_bytes = PIECE_BYTES
         self._rows_left = request.max_rows
         self._found_bytes = self._file_bytes = 0
-        self._let_go_s = -math.inf  # of a piece, last
+        self._let_go_s = -math.inf
 
     # --- on a reader thread -----------------------------------------------------------------
     def run(self, session: object, flow: Flow | None = None, sql: str = "") -> None:
-        """Run the query and take its answer, an error of the statement too; perhaps again.
+        """Run the query, and queue its rows or its error. A second call restarts the query.
 
-        Without ``flow`` nothing leaves before the end. ``sql`` is run in place of what was asked.
+        Without ``flow``, no row is sent before the query ends. ``sql`` replaces the request's
+        statement.
         """
         self._restart()
         self._work.begin()
@@ -142,14 +144,14 @@ class Pieces:
 
         def take(columns: list[tuple[str, str]], rows: Iterable[Row]) -> None:
             self._columns, self._tables = columns, self._tables_of(statements)
-            # Packed one by one: nobody knows how large the next one is, and two large ones are not
-            # in memory together. What is done here for each takes most of a scan's time.
+            # Rows are encoded one by one, because the next may be large and two large rows should
+            # not be in memory together. This loop takes most of a scan's time.
             add, size_bytes = self._open.append, 0
             for packed in map(self._pack, self._until_enough(rows) if self._rows_left else rows):
                 add(packed)
                 size_bytes += len(packed)
                 if size_bytes > self._piece_bytes:
-                    del packed  # it is in the piece
+                    del packed  # the chunk holds it now
                     size_bytes = 0
                     self._piece_bytes = min(2 * self._piece_bytes, self._max_piece_bytes)
                     self._let_go(self._now_s())
@@ -174,14 +176,14 @@ class Pieces:
                 raise _Enough
 
     def _tables_of(self, statements: Statements) -> Tables:
-        """Return what the query reads; raise NotCapable if another member has to run it."""
+        """Return the tables that the query reads. Raises NotCapable if the leader must run it."""
         touched = statements.touched()
         if touched.needs_leader and not self._is_last_resort:
             raise NotCapable
         return touched.reads
 
     def _restart(self) -> None:
-        """Begin anew, which nobody has seen anything of."""
+        """Discard all output so far. The client must not have received any of it."""
         self._queue.clear()
         self._memory.release_all()
         self._put_bytes, self._put_files = self._taken_bytes, self._taken_files
@@ -194,27 +196,27 @@ class Pieces:
         self._let_go_s = -math.inf
 
     def _is_late(self) -> bool:
-        """Tell whether time is over; SQLite asks every few ms, so let go of what has come."""
+        """Flush waiting rows and return whether to stop. SQLite calls this every few ms."""
         now_s = self._now_s()
         if self._closed:
             return True
         if self._open and now_s - self._let_go_s > PIECE_S:
-            if self._has_room(sum(map(len, self._open))):  # else the client has enough to do
+            if self._has_room(sum(map(len, self._open))):  # otherwise the client has a backlog
                 self._let_go(now_s)
         elif self._found_bytes and self._flow is not None and not self._flow.left:
-            self._tell()  # it had to wait for what it saw to be committed
+            self._tell()  # the rows had to wait for the query's snapshot to be committed
         return self._work.is_over()
 
     def _let_go(self, now_s: float) -> None:
-        """Let the client have what has come, while the query goes on."""
+        """Make the pending rows available to the client while the query continues."""
         self._put()
         self._let_go_s = now_s
         if not self._request.timeout_ms:
-            self._work.begin()  # it gets on
+            self._work.begin()  # the query makes progress, so its time limit restarts
         self._tell()
 
     def _put(self) -> None:
-        """Put the rows that have come into the queue."""
+        """Join the pending rows into a chunk and queue it, in memory or in the spool file."""
         if self._closed:
             raise ReadInterrupted
         rows = self._open
@@ -244,7 +246,7 @@ class Pieces:
         self._file_bytes += size_bytes
 
     def _has_room(self, size_bytes: int) -> bool:
-        """Tell whether a piece may stay in memory: not before those in the file are taken."""
+        """Return whether a chunk may stay in memory. It may not while spooled chunks are unsent."""
         held_bytes = self._put_bytes - self._taken_bytes
         return self._put_files == self._taken_files and held_bytes + size_bytes <= MEMORY_BYTES
 
@@ -255,7 +257,7 @@ class Pieces:
         flow.notify(self._news.set)
         if self._found_bytes < AT_ONCE_BYTES:
             return
-        # The more a client has taken, the more is read ahead for it.
+        # Read-ahead grows with the number of chunks that the client has consumed.
         pause_s = PAUSE_FIRST_S
         while len(self._queue) > min(self._taken, AHEAD_MAX) and self._pauses_s_left > 0:
             if self._closed or flow.is_in_the_way:
@@ -267,9 +269,10 @@ class Pieces:
 
     # --- on the event loop ------------------------------------------------------------------
     async def follow(self, query: Coroutine[Any, Any, int]) -> None:
-        """Return when the first rows of ``query``, which calls ``run``, may leave, or it has ended.
+        """Start ``query``, and wait until its first rows may be sent or it has ended.
 
-        It returns the index of what it saw. Raises what it raises.
+        ``query`` is a coroutine that calls ``run_query`` on a reader thread and returns the log
+        index that it read. Its exceptions propagate.
         """
         with charged_to(self.tenant):
             self._query = asyncio.ensure_future(query)
@@ -286,22 +289,22 @@ class Pieces:
             self._error = OVERTAKEN
 
     def answered(self, whole: pb.QueryResponse) -> None:
-        """The leader has found the answer."""
+        """Use the leader's response to the forwarded query as the result of this stream."""
         self._whole = whole
 
     async def follow_anyway(self, query: Coroutine[Any, Any, int]) -> None:
-        """Like ``follow``, whatever version of SQLite has filled the indexes."""
+        """Like ``start``, but run the query even if another SQLite version filled its indexes."""
         self._is_last_resort = True
         self._news.clear()
         await self.follow(query)
 
     def _ended(self, query: asyncio.Future[int]) -> None:
         if not query.cancelled():
-            query.exception()  # whoever takes the pieces is told, if anybody does
+            query.exception()  # mark it as retrieved; the consumer raises it, if there is one
         self._news.set()
 
     async def pieces(self) -> AsyncIterator[pb.QueryResponse]:
-        """Yield the answer in order, as it comes."""
+        """Yield the query's response messages in order, as its rows become available."""
         if self._whole is not None:
             yield self._whole
             return
@@ -338,7 +341,8 @@ class Pieces:
         query, ended = self._query, False
         while not ended:
             self._news.clear()
-            ended = query is None or query.done()  # before the queue is looked at for the last time
+            # Read before the queue is drained for the last time.
+            ended = query is None or query.done()
             while self._queue:
                 place, size_bytes = self._queue.popleft()
                 self._taken += 1
@@ -353,7 +357,7 @@ class Pieces:
                 await self._news.wait()
 
     async def _unspool(self, offset: int, size_bytes: int) -> bytes:
-        """Read a piece back from the file; a large one waits until there is memory for it."""
+        """Read a chunk back from the spool file. A large chunk first waits for free memory."""
         if size_bytes > _LARGE_PIECE_BYTES:
             await self._unspooled.wait_and_take(self.tenant, size_bytes)
             self._unspooled_bytes = size_bytes
@@ -367,7 +371,10 @@ class Pieces:
             self._unspooled.give_back(self.tenant, size_bytes)
 
     def _interrupted(self) -> StatementError | None:
-        """Return why the query ended before its rows did; raise what was worse."""
+        """Return the error if the query was aborted after sending rows.
+
+        Other failures are raised.
+        """
         if self._query is not None and self._flow is not None and self._flow.left:
             try:
                 self._query.result()
@@ -376,7 +383,10 @@ class Pieces:
         return None
 
     def close(self) -> None:
-        """Let go of everything; a query under way ends soon."""
+        """Release the stream's memory, file and ticket.
+
+        A query that is still running stops soon.
+        """
         self._closed = True
         if self._query is not None:
             self._query.cancel()

@@ -1,8 +1,8 @@
-"""Restore: a client uploads a SQLite file, and its pages replace those of a database.
+"""Restore on the server: a client uploads a SQLite file, whose pages replace those of a database.
 
-``Upload`` is the client's end, on any member. It forwards the file chunk by chunk to ``Restores``
-on the leader, which spools it, has ``sqlite/restore`` check and rebuild it, and commits its pages
-as one ordinary transaction. Other writes wait only for that last step.
+``RestoreProxy`` runs on the member that the client is connected to, and forwards the file chunk by
+chunk to ``RestoreService`` on the leader. The leader spools the file, has it checked and rebuilt,
+and commits its pages as one ordinary transaction. Other writes wait only for that last step.
 """
 
 from __future__ import annotations
@@ -57,15 +57,15 @@ from dqlite_py.sqlite.statements import (
 T = TypeVar("T")
 STEP: Final = "sql.restore"
 ABORT: Final = "sql.restore.abort"
-UPLOADS_MAX: Final = 8  # at a time on the leader; each has a thread
-IDLE_S: Final = 90.0  # after which the leader deletes an upload whose member has gone silent
+UPLOADS_MAX: Final = 8  # concurrent uploads on the leader; each has a thread
+IDLE_S: Final = 90.0  # then the leader deletes the upload
 _SLOWEST_BYTES_PER_S: Final = 1 << 20  # time limits grow with the file at this rate
 _SHORT_CALL_S: Final = 1.0
 _ID_BYTES: Final = 16
 
 
 class _Spooled:
-    """An upload on the leader."""
+    """The state and temporary file of one upload on the leader."""
 
     def __init__(
         self, begin: pb.RestoreRequest.Begin, scratch: Scratch, page_size: int, tenant: Tenant
@@ -77,7 +77,7 @@ class _Spooled:
         self.size_bytes = 0
         self.digest = sha256()
         self.expiry: asyncio.TimerHandle | None = None
-        self.work: Work | None = None  # once the commit has begun
+        self.work: Work | None = None  # set once the commit has begun
 
     def create(self) -> None:
         """(worker) Create the empty file. Raises StatementError."""
@@ -85,7 +85,7 @@ class _Spooled:
             self.scratch.create(UPLOAD).close()
 
     def append(self, data: bytes) -> None:
-        """(worker) Add a chunk. Raises StatementError."""
+        """(worker) Append a chunk to the file. Raises StatementError."""
         with refusing(), closing(self.scratch.open(UPLOAD)) as file:
             file.pwrite(data, self.size_bytes)
         self.digest.update(data)
@@ -101,7 +101,10 @@ class _Spooled:
 
 
 class Restores:
-    """The restores that this member carries out as leader. Event loop only."""
+    """The leader's side of database restores: it receives uploads and commits them.
+
+    Event loop only.
+    """
 
     def __init__(
         self,
@@ -125,7 +128,7 @@ class Restores:
         replica.register_call(ABORT, self._serve_abort)
 
     def upload(self) -> Upload:
-        """Return the end of a new restore that a client of this member talks to."""
+        """Return a proxy for a new restore by a client of this member."""
         longest_s = self._timeout_s + self._limits.idle_s + self._limits.statements_s
         return Upload(self._replica, self._new_id(_ID_BYTES), self._timeout_s, longest_s)
 
@@ -157,7 +160,7 @@ class Restores:
         await self._replica.require_space(begin.size_bytes)
         tenant, free = tenant_of(caller, begin.database), UPLOADS_MAX - len(self._uploads)
         of_user = sum(one.tenant.user == tenant.user for one in self._uploads.values())
-        if free <= 0 or (tenant.user and of_user >= free):  # a user leaves places to the others
+        if free <= 0 or (tenant.user and of_user >= free):  # leave slots for other users
             raise TooManyRequests
         self._discard(upload_id)
         self._uploads[upload_id] = _Spooled(begin, databases.scratch(), page_size, tenant)
@@ -232,7 +235,7 @@ class Restores:
         return version
 
     async def _hold(self, name: str) -> Transaction:
-        """Take the writer of a database; wait as long as an idle transaction may keep it."""
+        """Acquire a database's write lock, waiting as long as an idle transaction may hold it."""
         for _ in range(1 + math.ceil(self._limits.idle_s / self._timeout_s)):
             try:
                 with self._waiting:
@@ -245,7 +248,7 @@ class Restores:
 
 
 def _contained(job: Callable[[], T]) -> T:
-    """Run a job on an upload. If the file triggers a defect, refuse it instead of stopping."""
+    """Run a job on an upload. If the file triggers a bug, fail the restore and not the server."""
     try:
         return job()
     except DEFECTS as error:
@@ -263,7 +266,7 @@ def _mib(size_bytes: float) -> str:
 def _replacement(
     upload: _Spooled, user: str, image: Image, held: Transaction, work: Work, session: Session
 ) -> tuple[Outcome, Replacement | None]:
-    """(writer) Return the outcome and the new pages; no pages if the restore is a repetition."""
+    """(writer) Return the outcome and the new pages; no pages if this restore has run before."""
     database, key = held.database, upload.begin.idempotency_key
     newest = database.newest_frames
     if key:
@@ -291,7 +294,7 @@ def _replacement(
 
 
 class Upload:
-    """Forwards the requests of one restore to the leader. Event loop only."""
+    """A proxy that forwards the requests of one restore to the leader. Event loop only."""
 
     def __init__(
         self, replica: Replica, upload_id: bytes, timeout_s: float, commit_timeout_s: float
@@ -301,7 +304,7 @@ class Upload:
         self._id = upload_id
         self._timeout_s = timeout_s
         self._commit_timeout_s = commit_timeout_s
-        self._leader_id = 0  # that has the upload; 0 before it begins and after it ends
+        self._leader_id = 0  # the leader that holds the upload; 0 before and after it
         self._received_bytes = 0
 
     @property

@@ -1,4 +1,4 @@
-"""SQL for clients of any member: writes go to the leader, queries are answered here."""
+"""The SQL service of a member: it forwards writes to the leader and serves queries locally."""
 
 from __future__ import annotations
 
@@ -69,16 +69,17 @@ from dqlite_py.sqlite.statements import (
 EXECUTE: Final = "sql.execute"
 INTERRUPT: Final = "sql.interrupt"
 READ: Final = "sql.read"
-_LEADERS_ANSWER_BYTES: Final = 16 << 20  # of a query that another member has passed on
+_LEADERS_ANSWER_BYTES: Final = 16 << 20  # for a query that another member has forwarded
 _INDEX_BYTES: Final = 8
 _INTERRUPT_S: Final = 1.0
 
 
 class SqlService:
-    """Serves one member's clients. Event loop only.
+    """The entry point for all SQL requests of one member's clients. Event loop only.
 
-    What the caller may do is judged by the users and roles that are committed where the request
-    is served: for writes that is the leader, for queries this member, once it is as new as asked.
+    A request is authorized against the committed users and roles of the member that executes it.
+    For a write that is the leader. For a query it is this member, after it has caught up as far as
+    the query's consistency level requires.
     """
 
     def __init__(
@@ -93,7 +94,7 @@ class SqlService:
         limits: SqlLimits | None = None,
         pause: Callable[[float], None] = time.sleep,
     ) -> None:
-        """``new_id`` returns so many random bytes; ``pause`` lets a reader's thread sleep."""
+        """``new_id(n)`` returns ``n`` random bytes. ``pause`` makes a reader thread sleep."""
         self._replica = replica
         self._book = book
         self._keyspace = keyspace
@@ -101,7 +102,8 @@ class SqlService:
         self._clients = Clients(replica, new_id)
         self._timeout_s = request_timeout_s
         self._limits = limits or SqlLimits()
-        # On the leader, by database and key; one that is sent again runs behind the first.
+        # The leader's writes in flight, by database and idempotency key. A retry is queued behind
+        # the original request.
         self._running: dict[tuple[str, str], dict[Work, None]] = {}
         self._pause = pause
         self.admission = Admission()
@@ -126,18 +128,18 @@ class SqlService:
 
     @property
     def book(self) -> AuthBook:
-        """The users and roles by which requests are authorized."""
+        """The cached users and roles by which requests are authorized."""
         return self._book
 
     # --- writing ----------------------------------------------------------------------------
     async def execute(
         self, request: pb.ExecuteRequest, caller: Caller | None
     ) -> pb.ExecuteResponse:
-        """Run statements in one transaction on the leader; answer once it is committed.
+        """Run statements in one transaction on the leader, and return after the commit.
 
-        A refused statement is part of the answer. Raises DatabaseNotFound, InvalidKey, an
-        AuthRefusal, TooManyRequests, or OutcomeUnknown, after which only a request with a key may
-        be repeated.
+        A statement's error is part of the response. Raises DatabaseNotFound, InvalidKey, an
+        AuthRefusal, TooManyRequests or OutcomeUnknown. After OutcomeUnknown, only a request with an
+        idempotency key may be retried.
         """
         mark_connection(caller, request.database)
         size_bytes = request.ByteSize()
@@ -154,7 +156,7 @@ class SqlService:
                 try:
                     return await self._execute_here(request, caller, size_bytes)
                 except (NotLeader, DatabaseNotFound, PermissionDenied):
-                    pass  # nothing has happened; ``call_leader`` confirms who leads
+                    pass  # no effect so far; ``call_leader`` confirms which member leads
             payload = msgpack.packb([caller, request.SerializeToString()])
             timeout_s = self._timeout_s + self._limits.statements_s
             if request.HasField("connection"):
@@ -162,10 +164,10 @@ class SqlService:
                 answer, _ = await call_as_connection(
                     self._replica, EXECUTE, payload, timeout_s, *wanted
                 )
-            else:  # the client is of an older version too
+            else:  # the client uses an older driver
                 answer = await self._replica.call_leader(EXECUTE, payload, timeout_s)
         except asyncio.CancelledError:
-            with suppress(DqliteError):  # it ends by itself some time
+            with suppress(DqliteError):  # the statement's own time limit still applies
                 await self.interrupt(request.database, request.idempotency_key, caller)
             raise
         except StatementError as error:
@@ -198,7 +200,7 @@ class SqlService:
     async def _execute_here(
         self, request: pb.ExecuteRequest, caller: Caller | None, size_bytes: int
     ) -> pb.ExecuteResponse:
-        """Run a request on this member, the leader."""
+        """Run a write request on this member, which is the leader."""
         database, sees_rows, user = request.database, True, ""
         if not self._book.is_off:
             state = await self._book.known()
@@ -223,12 +225,12 @@ class SqlService:
                         raise
                     outcome = await vacuum_in_steps(submit, asked)
         except StatementError:
-            grant.check()  # the statement was interrupted, and has had no effect
+            grant.check()  # report a revocation instead of the interrupt that it caused
             raise
         finally:
             grant.close()
             memory.close()
-            work.stopped = True  # whoever asked may have given up
+            work.stopped = True  # the caller may have been cancelled
             del self._running[named][work]
             if not self._running[named]:
                 del self._running[named]
@@ -236,7 +238,7 @@ class SqlService:
         return response
 
     async def _submit_in_turn(self, tenant: Tenant, asked: Asked, size_bytes: int) -> Outcome:
-        """Submit a request, and submit it again each time that it is another user's turn."""
+        """Submit a request, and resubmit it whenever it is postponed for another user."""
         with self._shares.turn(tenant) as asked.turn:
             while True:
                 with suppress(Postponed):
@@ -246,7 +248,7 @@ class SqlService:
                     return outcome
 
     def _kept_bytes(self, statements: Sequence[pb.Statement]) -> int | None:
-        """Return how many bytes of changes are to be kept, if the request is about that."""
+        """Return the size that a ``PRAGMA change_log`` request sets; None for other requests."""
         if len(statements) != 1:
             return None
         try:
@@ -258,12 +260,12 @@ class SqlService:
         return kept_bytes
 
     async def interrupt(self, name: str, key: str, caller: Caller | None) -> None:
-        """End what runs under this key on the leader, if there is anything.
+        """Ask the leader to interrupt the statement that runs under this idempotency key, if any.
 
-        Raises an AuthRefusal. Whether it was heard there shows in the statement's answer.
+        Raises an AuthRefusal. Only the statement's own response shows whether it was interrupted.
         """
         if key:
-            with suppress(OutcomeUnknown):  # an older leader can not do it
+            with suppress(OutcomeUnknown):  # an older leader does not know this call
                 payload = msgpack.packb([caller, name, key])
                 await self._replica.call_leader(INTERRUPT, payload, _INTERRUPT_S)
 
@@ -276,14 +278,14 @@ class SqlService:
         return b""
 
     def _interrupt_all(self, name: str) -> None:
-        """End every write request of a database that is being dropped."""
+        """Interrupt every write request of a database that is being dropped."""
         for (database, _), running in self._running.items():
             if database == name:
                 for work in running:
                     work.stopped = True
 
     def conversation(self) -> Conversation:
-        """Return a new client's way to an interactive transaction."""
+        """Return a proxy for a client's new interactive transaction."""
         return Conversation(
             self._replica,
             self._clients,
@@ -294,11 +296,11 @@ class SqlService:
 
     # --- reading ----------------------------------------------------------------------------
     async def query(self, request: pb.QueryRequest, caller: Caller | None) -> Pieces:
-        """Run one statement that only reads, on this member; the caller closes its answer.
+        """Run a read-only statement on this member, and return a stream that the caller must close.
 
-        Returns once the first rows may leave. It sees nothing that is not committed. Raises
-        DatabaseNotFound, an AuthRefusal, CopyRefused if the disk has no room for what the client
-        has not taken, or what ``barrier`` raises.
+        Returns once the first rows may be sent. The query sees only committed data. Raises
+        DatabaseNotFound, an AuthRefusal, CopyRefused if the disk has no free space for unsent rows,
+        or the errors of the read barrier.
         """
         mark_connection(caller, request.database)
         spool, limit_s = self._replica.databases.spool(), self._limits.query_s
@@ -312,7 +314,11 @@ class SqlService:
         return found
 
     def read(self, request: pb.QueryRequest, caller: Caller | None) -> Awaitable[pb.QueryResponse]:
-        """Answer a query like ``query`` if its answer is short and soon there; say so otherwise."""
+        """Run a short query and return its result in one response.
+
+        If the query is too slow or its result too large, the response is marked ``unfinished`` and
+        the client must use ``query``.
+        """
         mark_connection(caller, request.database)
         level = request.consistency
         if level == pb.BOUNDED or not (self._book.is_off and self._short.takes(request)):
@@ -326,7 +332,10 @@ class SqlService:
     def read_encoded(
         self, message: bytes, _call: object = None
     ) -> bytes | Awaitable[pb.QueryResponse]:
-        """Answer an encoded query like ``read``, at once if that can be. Anybody may read now."""
+        """The fast path of ``read`` for an encoded request, valid only while authentication is off.
+
+        A local read that can run immediately returns the encoded response instead of an awaitable.
+        """
         request = pb.QueryRequest.FromString(message)
         if request.consistency == pb.LOCAL:
             answer = self._short.now(request)
@@ -341,7 +350,7 @@ class SqlService:
         caller: Caller | None,
         catch_up: Callable[[], Awaitable[None] | None],
     ) -> pb.QueryResponse:
-        """Run it on a reader's thread, once it is as new as asked."""
+        """Run a short query on a reader thread, after ``catch_up`` has ensured its consistency."""
         with self.admission.admit(caller, request.database, request.ByteSize()) as tenant:
             if (fresh := catch_up()) is not None:
                 await fresh
@@ -392,18 +401,18 @@ class SqlService:
             await found.follow(databases.stream(request.database, found.run))
         except NotCapable:
             await self._ask_leader(request, caller, found)
-        # Again: the answer may be newer than the state that permitted it.
+        # Check again: the result may be newer than the permissions checked above.
         require_query(await self._book.known(), caller, request)
 
     async def _ask_leader(
         self, request: pb.QueryRequest, caller: Caller | None, found: Pieces
     ) -> None:
-        """Let the leader answer what this member's version of SQLite would find otherwise."""
+        """Forward a query that uses an index which the leader's other SQLite version has filled."""
         payload = msgpack.packb([caller, request.SerializeToString()])
         try:
             timeout_s = self._timeout_s + self._limits.query_s
             answer = await self._replica.call_leader(READ, payload, timeout_s)
-        except PeerFailed:  # it is older, and does not know of such indexes
+        except PeerFailed:  # the leader is older and does not know this call
             databases = self._replica.databases
             await found.follow_anyway(databases.stream(request.database, found.run))
         else:
@@ -420,7 +429,7 @@ class SqlService:
     async def _read_as_leader(self, request: pb.QueryRequest, tenant: Tenant) -> bytes:
         databases = self._replica.databases
         work = Work(request.timeout_ms, self._limits.query_s, tenant=tenant.name)
-        # Before its first write this leader sees to the indexes.
+        # An empty write makes this leader rebuild version-dependent indexes, if it has not yet.
         await databases.submit(request.database, Asked(pb.ExecuteRequest()), 0)
         await self._freshness.newest()
         version = self._version(request.database)
@@ -434,7 +443,7 @@ class SqlService:
         with charged_to(tenant):
             response, newest = await databases.read(request.database, query)
         if response is None:
-            raise NotLeader  # any more: another version has taken over meanwhile
+            raise NotLeader  # a leader with another SQLite version has taken over
         response.version = 2 * newest
         answer: bytes = response.SerializeToString()
         return answer
@@ -450,16 +459,17 @@ class SqlService:
         while True:
             _, revision = await self._keyspace.read(run, state, caller)
             before, state = state, await self._book.known()
-            if before.version == state.version:  # else the answer may be newer than the leave
+            # Otherwise the permissions changed during the read: retry.
+            if before.version == state.version:
                 found.version = revision
                 return
 
     async def backup(
         self, name: str, caller: Caller | None, *, local: bool = False
     ) -> DatabaseCopy:
-        """Return a copy of a database, as it is here after the call; the caller closes it.
+        """Return a copy of a database with all acknowledged writes. The caller must close it.
 
-        A ``local`` copy needs no leader, and may lack the latest writes.
+        A ``local`` copy needs no leader, but may lack the latest writes.
         """
         if not local:
             await self._freshness.newest()
@@ -484,12 +494,12 @@ class SqlService:
         return pb.CreateDatabaseResponse()
 
     async def set_quota(self, request: pb.SetQuotaRequest) -> pb.SetQuotaResponse:
-        """Let a database have another size. Raises DatabaseNotFound."""
+        """Change the size limit of a database. Raises DatabaseNotFound."""
         await self._replica.databases.set_quota(request.name, max(0, request.quota_bytes))
         return pb.SetQuotaResponse()
 
     async def drop(self, request: pb.DropDatabaseRequest) -> pb.DropDatabaseResponse:
-        """Drop a database with all that is in it. Raises DatabaseNotFound."""
+        """Drop a database and all its data. Raises DatabaseNotFound."""
         databases = self._replica.databases
         drop = databases.drop_if_unwritten if request.if_unwritten else databases.drop
         try:

@@ -1,12 +1,12 @@
-"""Queries that are answered on the event loop, because that takes less time than to ask a thread.
+"""The fast path that runs short queries inline on the event loop, to avoid a thread handoff.
 
-Nobody can tell from its text whether a query is short. So each proves it on a reader's thread
-before, for each database and again when that has doubled, and loses that trust if it takes long on
-the loop, where SQLite ends it after half a millisecond of work and refuses large values. What is
-not as nearly always is left to the threads, too.
+The text of a query does not show whether it is short. So each query must first pass a trial run on
+a reader thread, once per database and again whenever that database has doubled in size. It loses
+its eligibility if it runs long on the event loop, where SQLite stops it after about half a
+millisecond and refuses large values. Unusual requests always go to the reader threads.
 
-A query that is slow on the loop all the same, for example because SQLite has to parse a large new
-schema, sends all queries to the threads for a multiple of the time that it took.
+A query can still be slow on the event loop, for example when SQLite has to parse a large new
+schema. All queries then go to the threads for a multiple of the time that it took.
 """
 
 from __future__ import annotations
@@ -31,62 +31,68 @@ from dqlite_py.sql.limits import Work
 from dqlite_py.sqlite.statements import ANYBODYS, look
 from dqlite_py.sqlite.touched import Tables
 
-TURN_S: Final = 0.002  # of the event loop, after which no other query is begun
-ASKED_S: Final = 0.0005  # of work, which SQLite ends then: as much as it may be if it has asked
-SLOW_S: Final = 0.002  # of one query: its pages may have come from the disk
-PROOFS: Final = 1  # short runs on a thread before the first one on the loop
-PROOFS_AGAIN: Final = 100  # after one that was not short there
-KNOWN_MAX: Final = 1024  # texts
-THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # the former is Linux's
-TEXT_MAX: Final = 4096  # characters
+TURN_S: Final = 0.002  # after this, no further query starts in the same iteration
+ASKED_S: Final = 0.0005  # charged if a query reaches the progress handler
+SLOW_S: Final = 0.002  # a slower query may have read its pages from the disk
+PROOFS: Final = 1  # short runs on a thread before the first inline run
+PROOFS_AGAIN: Final = 100
+KNOWN_MAX: Final = 1024
+THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # for non-Linux
+TEXT_MAX: Final = 4096
 STATEMENT_BYTES_MAX: Final = 64 << 10  # decoding the parameters takes time too
-MEASURING_S: Final = 10.0  # of CPU time after a slow query; always would cost a system call each
-BACKOFF_FACTOR: Final = 50  # so slow queries take 2% of the loop
+# CPU time is measured for this long after a slow query; it costs a system call per query.
+MEASURING_S: Final = 10.0
+BACKOFF_FACTOR: Final = 50  # limits slow queries to 2% of the event loop's time
 
 
 class NotNow(Exception):
-    """A thread has to see to it."""
+    """The query cannot run inline on the event loop and must be sent to a reader thread."""
 
 
 class _Asked(NamedTuple):
     request: pb.QueryRequest
     answer: Answer[pb.QueryResponse]
-    passed: Answer[None] | None  # the round that confirms the leader, if the read waits for one
+    passed: Answer[None] | None  # the read barrier, if the read is linearizable
     asker: object | None
 
 
 class _Text:
-    """What is known of the time that a query takes."""
+    """The state that decides whether one SQL text may run inline on one database."""
 
     __slots__ = ("magnitude", "proofs")
 
     def __init__(self) -> None:
-        self.proofs = PROOFS  # that it still owes
-        self.magnitude = -1  # of its database, then
+        self.proofs = PROOFS
+        self.magnitude = -1  # bit length of the database's size at the last check
 
 
 class ShortQueries:
-    """Runs them, in a turn of the loop after that in which they were asked. Event loop only."""
+    """The runner of short queries on the event loop. Event loop only.
+
+    ``try_run_now`` runs a query immediately. ``submit`` queues it for a later iteration of the
+    loop.
+    """
 
     def __init__(
         self, replica: Replica, now_s: Callable[[], float], is_open: Callable[[], bool]
     ) -> None:
-        """``is_open`` tells whether anybody may read."""
+        """``is_auth_off`` returns whether authentication is off, so that every client may read."""
         self._replica = replica
         self._is_open = is_open
         self._now_s = now_s
-        self._texts: dict[tuple[str, str], _Text] = {}  # by database; the latest last
+        # Keyed by database and SQL text, with the most recently used last.
+        self._texts: dict[tuple[str, str], _Text] = {}
         self._waiting: deque[_Asked] = deque()
         self._scheduled = False
         self._runs_long = False
-        self._work: Work | None = None  # of the one that runs, if that is not over at once
+        self._work: Work | None = None  # for the running query; created lazily
         self._blocks_read = 0
         self._backoff_until_s = self._measures_until_s = 0.0
-        self._taken_s = self._looked_s = 0.0  # of the loop by answers at once, lately
+        self._taken_s = self._looked_s = 0.0  # recent loop time used by try_run_now
         self._pack: Callable[[Any], bytes] = msgpack.Packer().pack
 
     def proved(self, request: pb.QueryRequest) -> None:
-        """A query has been short on a reader's thread."""
+        """Record that a query has finished quickly on a reader thread, which is its trial run."""
         texts, key = self._texts, (request.database, request.statement.sql)
         if len(key[1]) > TEXT_MAX or "data_version" in key[1].lower():
             return  # this path does not pass the version to SQLite
@@ -98,26 +104,27 @@ class ShortQueries:
             del texts[next(iter(texts))]
 
     def _look_at_size(self, known: _Text, name: str) -> None:
-        """Want new proofs if the database has doubled: count(*) takes as long as it is large."""
+        """Require a new trial run if the database has doubled, because count(*) grows with it."""
         magnitude = self._replica.databases.size_bytes(name).bit_length()
         if magnitude != known.magnitude:
             known.magnitude, known.proofs = magnitude, max(PROOFS, known.proofs)
 
     def takes(self, request: pb.QueryRequest) -> bool:
-        """Tell whether a query may be asked here."""
+        """Return whether a query may run inline on the event loop."""
         name = request.database
         known = self._texts.get((name, request.statement.sql))
         if known is None or not request.packs_rows or request.max_rows or request.more:
             return False
-        if request.connection.qualify_columns:  # only a reader's thread does that
+        if request.connection.qualify_columns:  # only the reader threads implement this
             return False
         self._look_at_size(known, name)
         return not known.proofs
 
     def now(self, request: pb.QueryRequest) -> bytes | None:
-        """Return the encoded answer to a query of what is here; None if it has to wait its turn.
+        """Run a local read immediately and return the encoded response, or None if it must wait.
 
-        Those that work so long that SQLite asks whether to go on have half of the loop's time.
+        Queries that run long enough to reach SQLite's progress handler may use at most half of the
+        event loop's time this way.
         """
         now_s = self._now_s()
         self._taken_s = max(0.0, self._taken_s - (now_s - self._looked_s) / 2)
@@ -136,13 +143,16 @@ class ShortQueries:
     def _run_now(
         self, request: pb.QueryRequest, began_s: float
     ) -> tuple[tuple[bytes, bytes], int] | None:
-        """Return the encoded head of the answer, its packed rows and what they rest on."""
+        """Return the encoded response header and rows, and the log index that the query read.
+
+        Return None if the query needs a reader thread.
+        """
         if began_s < self._backoff_until_s:
             return None
         self._runs_long, self._work = False, None
         cpu_s = time.thread_time() if began_s < self._measures_until_s else None
         found = self._replica.databases.read_now(request.database, partial(self._look, request))
-        # Time alone says nothing: other processes may have had the processor.
+        # Wall time alone proves nothing, because other processes may have had the CPU.
         is_slow = self._now_s() - began_s > SLOW_S
         if is_slow:
             self._measures_until_s = self._now_s() + MEASURING_S
@@ -161,10 +171,11 @@ class ShortQueries:
         passed: Answer[None] | None,
         otherwise: Callable[[], Awaitable[pb.QueryResponse]],
     ) -> Answer[pb.QueryResponse]:
-        """Return the answer to come; ``otherwise`` brings it if a thread has to.
+        """Queue a query and return a promise of its response.
 
-        With ``passed`` the query runs while the others are asked who leads. What it has found
-        counts if the database is the same when they have answered: it could have run then.
+        ``fallback`` produces the response if the query needs a reader thread. With ``barrier``, the
+        query runs while the quorum round is still in flight. Its result is valid if the database is
+        unchanged when the barrier completes, because the query could then have run at that moment.
         """
         answer: Answer[pb.QueryResponse] = Answer()
         answer.otherwise((NotNow,), otherwise)
@@ -178,7 +189,7 @@ class ShortQueries:
             loop = asyncio.get_running_loop()
             if self._waiting[0].passed is None:
                 loop.call_soon(self._run)
-            else:  # what asks the others leaves at the end of the next turn
+            else:  # the barrier's messages are sent at the end of the next iteration
                 loop.call_soon(loop.call_soon, self._run)
 
     def _run(self) -> None:
@@ -196,7 +207,7 @@ class ShortQueries:
 
     def _serve(self, asked: _Asked) -> None:
         request, answer, passed, asker = asked
-        if is_behind(asker):  # its client must take other answers first
+        if is_behind(asker):  # the client has a backlog of unsent responses
             answer.set_exception(NotNow())
             return
         databases, name = self._replica.databases, request.database
@@ -221,14 +232,14 @@ class ShortQueries:
             if passed.error is not None:
                 _give(answer, passed.error)
             else:
-                # This member may have learned meanwhile that not everybody may read any more.
+                # Authentication may have been enabled while the barrier was in flight.
                 same = databases.newest(name) == newest and self._is_open()
                 _give(answer, response if same else NotNow())
 
         passed.add_done_callback(confirmed)
 
     def _has_read_disk(self) -> bool:
-        """Tell whether this thread has waited for a disk since the last question."""
+        """Return whether this thread has read from a disk since the previous call."""
         before, self._blocks_read = self._blocks_read, resource.getrusage(THREAD).ru_inblock
         return self._blocks_read != before
 
@@ -236,13 +247,13 @@ class ShortQueries:
         statement = request.statement
         if len(statement.parameters) > 1:
             return None
-        self._runs_long = True  # unless it comes to a short answer
+        self._runs_long = True  # reset below if the result is short
         if statement.ByteSize() > STATEMENT_BYTES_MAX:
             return None
         runs = values.parameters(statement)
         state = values.state(request.connection) if request.HasField("connection") else ANYBODYS
         found = look(session, statement.sql, runs[0] if runs else (), state, is_late=self._is_late)
-        if found is None:  # SQLite has refused it, as it may again, and a thread finds out why
+        if found is None:  # SQLite failed the query; a reader thread reports the reason
             return None
         packed = self._pack(found.rows)
         if len(packed) > reads.SHORT_BYTES:
@@ -251,7 +262,7 @@ class ShortQueries:
         return _head(found.columns, found.reads), packed
 
     def _is_late(self) -> bool:
-        if self._work is None:  # most queries end before SQLite asks
+        if self._work is None:  # most queries finish before the progress handler runs
             self._work = Work(0, SLOW_S)
             self._work.begin()
         return self._work.is_over()
@@ -268,7 +279,10 @@ def _give(answer: Answer[pb.QueryResponse], given: pb.QueryResponse | BaseExcept
 
 @lru_cache(maxsize=256)
 def _head(columns: tuple[tuple[str, str | None, *tuple[None, ...]], ...], reads: Tables) -> bytes:
-    """Return what all answers to a query share; to make it takes longer than to find a row."""
+    """Return the encoded columns and tables of a response.
+
+    Encoding costs more than a row lookup.
+    """
     described = [(name, declared or "") for name, declared, *_ in columns]
     response = pb.QueryResponse(columns=values.columns(described), tables=values.tables(reads))
     encoded: bytes = response.SerializeToString()

@@ -1,7 +1,7 @@
-"""Interactive transactions: what clients ask for, one call after the other.
+"""Interactive transactions on the leader.
 
-``Conversation`` is one client's, on the member that it is connected to. It passes everything on to
-``Transactions`` of the leader, which holds the database for it.
+A transaction holds the write lock of its database from begin to commit, and runs one request at a
+time. The requests arrive from a ``TransactionProxy`` on the member that the client is connected to.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ from dqlite_py.sqlite.touched import NONE, Tables, joined
 BEGIN: Final = "sql.begin"
 STEP: Final = "sql.step"
 _INDEX_BYTES: Final = 8
-PACKED_BYTES_MAX: Final = 16 << 20  # of a result, as Python holds it several times as much
-RETURN_S: Final = 0.2  # by then who has lost the last leader has found the new one
+PACKED_BYTES_MAX: Final = 16 << 20  # per result; Python needs several times as much
+RETURN_S: Final = 0.2  # time for a client to find the new leader after a failover
 _BATCH_RESULT_BYTES: Final = 256 << 10
 _GIVE_UP_S: Final = 1.0
 _ROLLBACK: Final = pb.TransactRequest(rollback=pb.TransactRequest.Rollback())
@@ -78,56 +78,57 @@ _ROLLBACK: Final = pb.TransactRequest(rollback=pb.TransactRequest.Rollback())
 
 @dataclass(slots=True)
 class _Open:
-    """A transaction of a client that is connected to some member."""
+    """The leader's state for one open transaction, whose client may be connected to any member."""
 
     held: Transaction
     grant: Grant  # closed when the transaction is forgotten
     name: str
     key: str
-    state: ConnectionState | None  # of its client's connection, until the first statement
-    work: Work  # of its statements
-    may_read: bool  # whether its client sees rows
+    state: ConnectionState | None  # passed to the first statement, then None
+    work: Work
+    may_read: bool  # whether the client may receive rows
     packs_rows: bool
-    version: int  # of the database when the transaction began
+    version: int  # the database's version when the transaction began
     is_tentative: bool  # it ends if its first statement does not compile
-    user: str = ""  # the owner of its idempotency record
+    user: str = ""  # the owner of the idempotency record
     writes: bool = False
-    tables: Tables = NONE  # that it may have changed
+    tables: Tables = NONE  # the tables that may have changed
 
     def news(self, request: pb.TransactRequest) -> ConnectionState | None:
-        """Return what holds for the client's connection from this request on, if that is new."""
+        """Return the client's connection state if it is new with this request, else None."""
         state, self.state = self.state, None
         if request.HasField("connection"):
             return values.state(request.connection, self.version)
         return state
 
     def wrote(self, tables: Tables) -> None:
-        """It may have changed these."""
+        """Record that the transaction may have changed these tables."""
         self.writes = True
         self.tables = joined(self.tables, tables)
 
 
 class Returning:
-    """After a change of leader, the transaction that was open goes on before others begin.
+    """Priority for the replay of the transaction that was open when the leader changed.
 
-    Otherwise they would change what it has seen, and its client could not run it again unnoticed.
+    New transactions wait briefly. Otherwise they could change the data that the lost transaction
+    has read, and its client could not replay it transparently.
     """
 
     def __init__(self) -> None:
         self._ends_s = 0.0
-        self._back: dict[str, asyncio.Event] = {}  # by database; set once its transaction is here
+        self._back: dict[str, asyncio.Event] = {}  # by database; set once the replay has begun
 
     def leadership_started(self, term: int) -> None:  # noqa: ARG002 (the contract's shape)
-        """Wait for those who have lost their leader."""
+        """Start the period in which replayed transactions have priority."""
         self._ends_s = asyncio.get_running_loop().time() + RETURN_S
         self._back.clear()
 
     def leadership_stopped(self) -> None:
-        """Wait for nobody."""
+        """End the period in which replayed transactions have priority."""
         self._ends_s = 0.0
 
     async def others_first(self, name: str) -> None:
-        """Return once the one that was open has its turn, or will not come any more."""
+        """Wait until the database's replayed transaction has begun or its priority has ended."""
         left_s = self._ends_s - asyncio.get_running_loop().time()
         if left_s > 0:
             with suppress(TimeoutError):
@@ -135,16 +136,16 @@ class Returning:
                     await self._back.setdefault(name, asyncio.Event()).wait()
 
     def is_back(self, name: str) -> None:
-        """The one that was open has had its turn."""
-        if asyncio.get_running_loop().time() < self._ends_s:  # else nobody waits for it
+        """Release the transactions that wait for the replay on this database."""
+        if asyncio.get_running_loop().time() < self._ends_s:  # otherwise none is waiting
             self._back.setdefault(name, asyncio.Event()).set()
 
 
 class Transactions:
-    """The transactions that this member holds as leader. Event loop only.
+    """The interactive transactions that this member holds as leader. Event loop only.
 
-    Who gave up without saying so leaves one behind; it ends when somebody waits for the database.
-    A transaction whose user loses a permission that it began with is rolled back at once.
+    The transaction of a client that has vanished stays open until another writer waits for the
+    database. A transaction whose user loses a permission that it began with is rolled back at once.
     """
 
     def __init__(
@@ -161,10 +162,10 @@ class Transactions:
         self._book = book
         self._limits = limits
         self._open: dict[bytes, _Open] = {}
-        self._wanted: set[bytes] = set()  # those that wait to begin, and whose clients do
-        self._looked_at: set[int] = set()  # members that are asked just now
+        self._wanted: set[bytes] = set()  # transactions that wait to begin and still have a client
+        self._looked_at: set[int] = set()  # members with a liveness poll in flight
         self._returning = Returning()
-        # While something waits for a database, those of clients that are gone end.
+        # While a writer waits for a database, this ends the transactions of disconnected clients.
         self.waiting = Looking(self._end_abandoned)
         replica.add_leadership_listener(self._returning)
         replica.register_call(BEGIN, self._begin)
@@ -172,13 +173,13 @@ class Transactions:
         replica.register_call(STEP, self._step)
 
     async def _end_abandoned(self) -> None:
-        """Forget the transactions of clients that are gone, those that wait to begin too."""
+        """End the transactions, open or queued, whose clients have disconnected."""
         by_member: dict[int, list[bytes]] = {}
         for number in {*self._open, *self._wanted}:
             by_member.setdefault(self._clients.member_of(number), []).append(number)
         for member_id, numbers in by_member.items():
             if not member_id or member_id in self._looked_at:
-                continue  # one look is enough for all who wait
+                continue  # one poll serves all waiters
             self._looked_at.add(member_id)
             try:
                 left = await self._clients.left(member_id, numbers)
@@ -199,10 +200,10 @@ class Transactions:
             found.grant.close()
 
     async def _begin(self, payload: bytes) -> bytes:
-        """Answer with this member's id and the response to ``begin``."""
+        """Begin a transaction for a proxy. Return this member's ID and the response, encoded."""
         caller, number, data = msgpack.unpackb(payload)
         asked = pb.TransactRequest.Begin.FromString(data)
-        self._wanted.add(number)  # before anything that takes time: its client may give up
+        self._wanted.add(number)  # before any await: the client may abort meanwhile
         grant = None
         try:
             state, who = await self._book.known(), packed_caller(caller)
@@ -222,7 +223,7 @@ class Transactions:
         return answer
 
     async def _hold(self, asked: pb.TransactRequest.Begin, tenant: Tenant) -> Transaction:
-        """Wait for the database's writer."""
+        """Wait for the write lock of the database."""
         limit_s = min(asked.timeout_ms / 1000 or self._limits.idle_s, self._limits.idle_s)
         if not asked.anew:
             await self._returning.others_first(asked.database)
@@ -252,11 +253,11 @@ class Transactions:
                 )
             grant.check()
             if number not in self._wanted:
-                raise TransactionEnded  # its client gave up while it waited
+                raise TransactionEnded  # the client aborted while the transaction was queued
         except BaseException:
             held.abandon()
             raise
-        if known is not None:  # it has been committed before
+        if known is not None:  # a transaction with this key has already been committed
             held.abandon()
             return pb.TransactResponse(version=2 * known[0] + 1)
         self._forget(number)  # the request may have been sent before
@@ -278,7 +279,7 @@ class Transactions:
         return pb.TransactResponse(version=2 * newest, open=True, reads_hold=holds)
 
     async def _step(self, payload: bytes) -> bytes:
-        """Answer with the applied index and the response."""
+        """Run one request of an open transaction. Return the applied index and the response."""
         caller, number, data = msgpack.unpackb(payload)
         request = pb.TransactRequest.FromString(data)
         found = self._open.get(number)
@@ -290,7 +291,7 @@ class Transactions:
             self._forget(number)
             response = pb.TransactResponse()
         elif request.WhichOneof("request") == "commit":
-            # Raised before anything has happened, so it may be asked again.
+            # These checks raise before any effect, so the commit may be retried.
             require_write(await self._book.known(), packed_caller(caller), found.name)
             found.grant.check()
             self._forget(number)
@@ -305,9 +306,9 @@ class Transactions:
 
     async def _run(self, found: _Open, request: pb.TransactRequest) -> pb.TransactResponse:
         held, work = found.held, found.work
-        work.stopped = False  # it was about a statement that had ended
+        work.stopped = False  # an earlier interrupt was for a finished statement
 
-        batch: list[pb.Result] = []  # of the statements of a batch that have succeeded
+        batch: list[pb.Result] = []  # the results of a batch's successful statements
 
         def job(session: Session) -> pb.Result | None:
             try:
@@ -333,7 +334,7 @@ class Transactions:
             return ended(TOO_MUCH, TOO_LARGE)
 
     def interrupt(self, name: str, key: str) -> None:
-        """End the statement that runs in the transaction with this key, if there is one."""
+        """Interrupt the running statement of the transaction with this idempotency key, if any."""
         for one in self._open.values():
             if (one.name, one.key) == (name, key):
                 one.work.stopped = True
@@ -394,7 +395,7 @@ def _run_one(session: Session, found: _Open, request: pb.TransactRequest) -> pb.
     try:
         result = statements.run(request.execute.sql, values.parameters(request.execute))
     except StatementError:
-        if statements.failed_halfway:  # the runs before the one that was refused
+        if statements.failed_halfway:  # earlier parameter sets have taken effect
             found.wrote(statements.touched().writes)
         found.is_tentative = found.is_tentative and not statements.compiles(request.execute.sql)
         raise
@@ -408,7 +409,10 @@ def _run_one(session: Session, found: _Open, request: pb.TransactRequest) -> pb.
 def _run_batch(
     session: Session, found: _Open, request: pb.TransactRequest, results: list[pb.Result]
 ) -> None:
-    """(writer) Append results until they are large; raises StatementError at the first failure."""
+    """(writer) Run a batch of statements and append their results, until these get too large.
+
+    Raises StatementError at the first statement that fails.
+    """
     connection = request.connection if request.HasField("connection") else None
     size_bytes = 0
     for statement in request.batch.statements:
@@ -423,16 +427,19 @@ def _run_batch(
 def ended(
     reason: str = "others waited, or its leader is gone", code: int = ENDED
 ) -> pb.TransactResponse:
-    """Return the answer to whoever goes on with a transaction that was rolled back.
+    """Return the response to a request whose transaction has been rolled back.
 
-    ``code`` ENDED promises that it may succeed if it is run again.
+    The default ``code`` promises the client that the transaction may succeed if it is retried.
     """
     error = refusal(code, f"the transaction was rolled back: {reason}")
     return pb.TransactResponse(error=values.statement_error(error))
 
 
 class Conversation:
-    """Passes requests on to the leader that holds the transaction. Event loop only."""
+    """A proxy that forwards the requests of one client's transaction to the leader that holds it.
+
+    Event loop only.
+    """
 
     def __init__(
         self,
@@ -443,7 +450,7 @@ class Conversation:
         timeout_s: float,
         statements_s: float,
     ) -> None:
-        """A call may take ``timeout_s``, and ``statements_s`` more where statements run."""
+        """A call may take ``timeout_s``, plus ``statements_s`` if it runs statements."""
         self._replica = replica
         self._clients = clients
         self._admission = admission
@@ -452,11 +459,11 @@ class Conversation:
         self._leader_id = 0
         self._number = clients.number()
         self._open = False
-        self._older: OlderLeader | None = None  # if it is one
+        self._older: OlderLeader | None = None  # set if the leader runs the first release
 
     @property
     def open(self) -> bool:
-        """Whether the transaction goes on."""
+        """Whether the transaction has begun and accepts further requests."""
         return self._open
 
     def _set_open(self, value: bool) -> None:
@@ -466,7 +473,10 @@ class Conversation:
     async def begin(
         self, request: pb.TransactRequest, caller: Caller | None
     ) -> pb.TransactResponse:
-        """Begin; raises DatabaseNotFound, InvalidKey, KeyForgotten, an AuthRefusal, or unknown."""
+        """Begin the transaction on the leader.
+
+        Raises DatabaseNotFound, InvalidKey, KeyForgotten, an AuthRefusal or OutcomeUnknown.
+        """
         if not request.HasField("begin"):
             error = refusal(MISUSE, "a transaction starts with begin")
             return pb.TransactResponse(error=values.statement_error(error))
@@ -485,7 +495,7 @@ class Conversation:
         except StatementError as error:
             response = pb.TransactResponse(error=values.statement_error(error))
         except (OutcomeUnknown, asyncio.CancelledError):
-            # It may still get its turn there, and would keep others waiting for nobody.
+            # The transaction may still begin on the leader, and would then block other writers.
             with suppress(DqliteError):
                 await self._replica.call_leader(STEP, self._packed(_ROLLBACK, None), _GIVE_UP_S)
             raise
@@ -494,7 +504,7 @@ class Conversation:
         return response
 
     async def _call_leader(self, begin: pb.TransactRequest.Begin, payload: bytes) -> bytes:
-        if not begin.HasField("connection"):  # the client is of an older version
+        if not begin.HasField("connection"):  # the client uses an older driver
             return await self._replica.call_leader(BEGIN, payload, self._timeout_s)
         wanted = begin.database, begin.connection
         answer, self._older = await call_as_connection(
@@ -505,10 +515,10 @@ class Conversation:
     async def go_on(
         self, request: pb.TransactRequest, caller: Caller | None
     ) -> pb.TransactResponse:
-        """Pass on what comes after ``begin``.
+        """Forward a request that follows ``begin``, and return the leader's response.
 
         Raises PermissionDenied if a revocation has rolled the transaction back. Otherwise only a
-        commit raises: OutcomeUnknown, or an AuthRefusal, after which it may be retried.
+        commit raises: OutcomeUnknown, or an AuthRefusal, after which the commit may be retried.
         """
         commits = request.HasField("commit")
         if self._older is not None and request.HasField("execute"):
@@ -525,7 +535,7 @@ class Conversation:
             if commits:
                 self._set_open(not isinstance(error, OutcomeUnknown))
                 raise
-            await self.give_up()  # whatever came of the request, the transaction will not
+            await self.give_up()  # whatever became of the request, the transaction must end
             if isinstance(error, PermissionDenied):
                 raise
             response = ended()
@@ -538,10 +548,10 @@ class Conversation:
         return response
 
     async def give_up(self) -> None:
-        """Roll back, if there is anything; others need not wait for the time to be over."""
+        """Roll back the transaction if it is open, so that other writers need not wait."""
         if self.open:
             self._set_open(False)
-            with suppress(DqliteError):  # the leader ends it when somebody waits
+            with suppress(DqliteError):  # the leader ends the transaction when another writer waits
                 await self._call(_ROLLBACK, None, _GIVE_UP_S)
 
     async def _call(

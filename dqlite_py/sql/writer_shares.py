@@ -71,7 +71,10 @@ class WriterShares:
 
     @contextmanager
     def turn(self, tenant: Tenant) -> Iterator[Turn]:
-        """Yield a request's claim on the writer. Keep the block open until the response is known."""
+        """Yield a request's claim on the writer.
+
+        Keep the block open until the response is known.
+        """
         accounts = self._accounts.setdefault(tenant.database, {})
         account = accounts.get(tenant.user)
         if account is None:  # a user earns no credit while idle

@@ -22,7 +22,7 @@ from dqlite_py.client.wire import finish
 
 
 class BufferedCursor(Cursor):
-    """A cursor that buffers all rows in ``execute``, so they can be fetched outside the greenlet."""
+    """A cursor that buffers all rows in ``execute``, for fetching outside the greenlet."""
 
     def execute(self, sql: str, parameters: Values = (), *, consistency: str | None = None) -> Self:
         """Run a statement and wait until all its rows have arrived."""
@@ -42,7 +42,7 @@ class BufferedCursor(Cursor):
 
 
 class GreenletConnection(AdaptedConnection, Connection):
-    """A blocking view of an asyncio connection, which suspends the calling greenlet while it waits."""
+    """A blocking view of an asyncio connection, which suspends its greenlet while it waits."""
 
     def __init__(self, connection: AsyncConnection) -> None:
         Connection.__init__(self, connection.session, await_only)
@@ -55,7 +55,10 @@ class GreenletConnection(AdaptedConnection, Connection):
         return Cursor(self) if server_side else BufferedCursor(self)
 
     def terminate(self) -> None:
-        """Close the connection without waiting for a server. This works outside the greenlet too."""
+        """Close the connection without waiting for a server.
+
+        This works outside the greenlet too.
+        """
         self.session.abandon()
 
 

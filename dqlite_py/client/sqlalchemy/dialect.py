@@ -182,4 +182,7 @@ class PromisedFunctions(Connection):
         """Ignore the aggregate. A statement that calls it fails with "no such function"."""
 
     def create_collation(self, name: str, callback: Callable[[str, str], int] | None) -> None:
-        """Ignore the collation. A statement that uses it fails with "no such collation sequence"."""
+        """Ignore the collation.
+
+        A statement that uses it fails with "no such collation sequence".
+        """
