@@ -1,8 +1,12 @@
-"""How far away the other members are, and what elections make of it.
+"""Adaptation of the election timeout to network latency and to overload.
 
-An election takes two round trips to a majority. So the core's election timeout grows with what is
-measured, up to a bound: it is no more than a guess of when a leader is gone, and nothing but that
-rests on it. Heartbeats leave as often as ever, whatever timeout whoever hears them has.
+An election takes two round trips to a quorum, so the election timeout grows with the measured RTT.
+It also grows while this member's event loop stalls repeatedly. The other members are then probably
+overloaded too, and an election would only install another slow leader. Members that are not
+overloaded keep the normal timeout, so they still replace an overloaded leader.
+
+The timeout is only an estimate of when a leader has failed; safety does not depend on it. It never
+exceeds ``election_ticks_max``, and the heartbeat interval does not change with it.
 """
 
 from __future__ import annotations
@@ -20,6 +24,9 @@ _LOOK_S: Final = 5.0
 _ROUND_TRIPS_LEAST: Final = 2
 _ROUND_TRIPS_WANTED: Final = 3
 _GONE_US: Final = 1 << 40
+_STALL_SHARE: Final = 0.2  # a tick that is late by this share of the election timeout is a stall
+_OVERLOAD_WINDOW_S: Final = 30.0
+_OVERLOAD_TIMEOUT_FACTOR: Final = 4
 
 
 def timeout_wanted_ms(round_trip_s: float, election_timeout_s: float) -> int:
@@ -41,6 +48,9 @@ class Distances:
         self._transport = transport
         self._due_s = 0.0
         self._told_ms = 0
+        self._last_tick_s = math.inf
+        self._last_stall_s = -math.inf
+        self._overloaded_until_s = -math.inf
 
     def _peers(self) -> Mapping[int, PeerCounters]:
         return {one: self._transport.counters.peers[one] for one in self._transport.peers()}
@@ -65,22 +75,36 @@ class Distances:
         return None if far_us == _GONE_US else far_us / 1e6
 
     def check(self) -> None:
-        """Look at them now and then; to be called every tick."""
-        if (now_s := self._env.clock.now_s()) < self._due_s:
+        """Adapt the timeout periodically, and at once under overload. Call this on every tick."""
+        now_s = self._env.clock.now_s()
+        self._detect_overload(now_s)
+        if now_s < self._due_s:
             return
         self._due_s = now_s + _LOOK_S
-        self._fit()
+        self._fit(is_overloaded=now_s < self._overloaded_until_s)
         self._tell()
 
-    def _fit(self) -> None:
-        """Let the core wait as long as a majority takes."""
+    def _detect_overload(self, now_s: float) -> None:
+        """Treat two stalls within the window as overload; a single one may be a paused process."""
+        limits = self._env.limits
+        lateness_s = now_s - self._last_tick_s - limits.tick_interval_s
+        self._last_tick_s = now_s
+        if lateness_s >= _STALL_SHARE * limits.election_timeout_s:
+            if now_s - self._last_stall_s < _OVERLOAD_WINDOW_S:
+                self._overloaded_until_s = now_s + _OVERLOAD_WINDOW_S
+                self._due_s = now_s
+            self._last_stall_s = now_s
+
+    def _fit(self, *, is_overloaded: bool) -> None:
+        """Set the Raft core's election timeout from the quorum's RTT and this member's load."""
         limits, round_trip_s = self._env.limits, self.majority_s()
         if round_trip_s is None:
             return  # there is nobody to elect or be elected by
         wanted_s = timeout_wanted_ms(round_trip_s, limits.election_timeout_s) / 1000
-        wanted = min(limits.election_ticks_max, math.ceil(wanted_s / limits.tick_interval_s))
+        rtt_ticks = math.ceil(wanted_s / limits.tick_interval_s)
+        load_ticks = limits.election_ticks * (_OVERLOAD_TIMEOUT_FACTOR if is_overloaded else 1)
         self._raw.fit(
-            max(limits.election_ticks, wanted),
+            max(limits.election_ticks, min(limits.election_ticks_max, max(rtt_ticks, load_ticks))),
             answers_are_quick=0 < round_trip_s <= limits.tick_interval_s,
         )
 

@@ -79,6 +79,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Move the clock to the next timer."""
         self._now_s = max(self._now_s, self._scheduled[0].when())
 
+    def stall(self, seconds: float) -> None:
+        """Move the clock without running a timer, as a callback that takes so long would."""
+        self._now_s += seconds
+
     def _make_task(self, loop: asyncio.AbstractEventLoop, coro: Any, **kwargs: Any) -> Any:
         self._tasks_made += 1
         return _Task(self._tasks_made, coro, loop=loop, **kwargs)
