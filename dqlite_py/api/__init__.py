@@ -1,1 +1,1 @@
-"""The edges: decode, call, encode."""
+"""The client API: routes that decode a request, call a service and encode the response."""

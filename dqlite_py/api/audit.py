@@ -20,22 +20,26 @@ from dqlite_py.system.audit import UNKNOWN_USER, AuditLog, Outcome, Value
 Fields = dict[str, Value]
 Handler = Callable[..., Awaitable[Any]]
 
-EMBEDDED: Final = "embedded"  # the client of calls from the program that this member runs in
+# The client name logged for calls from the program that embeds this member.
+EMBEDDED: Final = "embedded"
 
 
 class Event(NamedTuple):
-    """How the calls of one method are logged."""
+    """Describes how the calls of one gRPC method appear in the audit log."""
 
     name: str
-    # Selects fields from the request (the first, of a stream); None means an unlogged read.
+    # Selects the fields to log from the request (for a stream, from the first request). A result of
+    # None marks a read that is not logged.
     fields: Callable[[Any], Fields | None] = lambda _request: {}
-    # Returns the outcome if a response decides it, which a later error then does not change.
+    # Returns the outcome if a response determines it. A later error does not undo a success.
     outcome: Callable[[Any], Outcome | None] = lambda _response: None
     is_change: bool = True  # see ``AuditLog.record``
 
 
 def _copied(**names: str) -> Callable[[Any], Fields]:
-    """Return a selector that copies request fields; each keyword is a field's name in the log."""
+    """Return a selector that copies request fields; each keyword maps a log field to a request
+    field.
+    """
     return lambda request: {logged: getattr(request, own) for logged, own in names.items()}
 
 
@@ -55,7 +59,7 @@ def _granted(request: Any) -> Fields:
 
 
 def _urls(urls: Iterable[str]) -> str:
-    """Join URLs, without any user name and password in them."""
+    """Join URLs with commas, removing any user name and password."""
     return ",".join(url.rpartition("@")[2] for url in urls)
 
 
@@ -82,7 +86,8 @@ def _restored(response: Any) -> Outcome | None:
 _USER: Final = _copied(target_user="name")
 _DATABASE: Final = _copied(database="name")
 _QUOTA: Final = _copied(database="name", quota_bytes="quota_bytes")
-# By service and method. A call that needs the role root and is missing here is logged as "admin".
+# Keyed by "Service/Method". A call that requires the root role and is not listed here is logged as
+# "admin".
 EVENTS: Final[Mapping[str, Event | None]] = {
     "Auth/AuthEnable": Event("auth.enable"),
     "Auth/AuthDisable": Event("auth.disable"),
@@ -136,12 +141,12 @@ EVENTS: Final[Mapping[str, Event | None]] = {
     # Routine maintenance and checks, which return no stored data. Only denials are logged.
     **dict.fromkeys(("KV/Compact", "Maintenance/Hash", "Maintenance/HashKV", "Admin/Check")),
 }
-LOAD: Final = Event("database.load")  # /db/load and /boot, which are made of several calls
+LOAD: Final = Event("database.load")  # /db/load and /boot, each of which makes several calls
 _ROOT_ONLY: Final = frozenset({Access.ROOT, Access.ROOT_HERE, Access.ROOT_UNJUDGED})
 
 
 class Trail:
-    """The audit record of one call, which the gate completes with the authenticated user."""
+    """The audit record of one call. The access gate adds the authenticated user to it."""
 
     __slots__ = ("_audit", "_book", "_client", "_denial", "_path", "is_event", "request", "user")
 
@@ -152,11 +157,13 @@ class Trail:
         self._denial: BaseException | None = None
         self._path = path
         self.user = ""
-        self.request: Any = None  # the first one, of a stream
-        self.is_event = False  # the call gets a line of its own, whatever its outcome
+        self.request: Any = None  # for a stream, the first request
+        self.is_event = False  # the call is logged whatever its outcome
 
     def note_error(self, error: BaseException) -> None:
-        """Log ``error`` if it is a denial that nothing else logs."""
+        """Log ``error`` if it is an access denial that has not been and will not be logged
+        otherwise.
+        """
         if self.is_event or error is self._denial or self.outcome(error) is not Outcome.DENIED:
             return
         self._denial = error
@@ -166,9 +173,10 @@ class Trail:
         self.record("request", Outcome.DENIED, fields)
 
     def outcome(self, error: BaseException) -> Outcome:
-        """Classify the error that ended the call."""
+        """Classify the error that ended the call as a denial, a failure or an unknown outcome."""
         error = _cause(error)
-        if isinstance(error, UserEmpty | UserNotFound):  # the caller, or the user to be changed?
+        # These errors can refer to the caller or to the user that the request changes.
+        if isinstance(error, UserEmpty | UserNotFound):
             state = self._book.state
             is_denied = state.enabled and self.user not in state.users
             return Outcome.DENIED if is_denied else Outcome.FAILED
@@ -178,7 +186,7 @@ class Trail:
         return Outcome.UNKNOWN if is_unknown else Outcome.FAILED
 
     def record(self, event: str, outcome: Outcome, fields: Fields, is_change: bool = False) -> None:
-        """Write the line."""
+        """Write one line to the audit log, with this call's user and client address."""
         user, client = self.user, self._client
         self._audit.record(event, outcome, user=user, client=client, is_change=is_change, **fields)
 
@@ -189,13 +197,17 @@ class Trail:
         outcome: Outcome | None,
         error: BaseException | None,
     ) -> None:
-        """Write the line of an event; ``outcome`` is the one that a response decided, if any."""
+        """Log the end of an audited call.
+
+        ``outcome`` is the outcome that a response determined, if any.
+        """
         if error is not None and outcome is not Outcome.OK:
             outcome, fields = self.outcome(error), {**fields, "reason": _reason(error)}
         outcome = outcome or Outcome.OK
         target = fields.get("target_user")
         if outcome is not Outcome.OK and target and target not in self._book.state.users:
-            fields = {**fields, "target_user": UNKNOWN_USER}  # it may be a misplaced password
+            # The unknown name may be a mistyped password.
+            fields = {**fields, "target_user": UNKNOWN_USER}
         self.record(event.name, outcome, fields, event.is_change)
 
 
@@ -212,28 +224,33 @@ def _cause(error: BaseException) -> BaseException:
 
 
 def _reason(error: BaseException) -> str:
-    """Return the type of an error. Its text is never logged, because it may quote a request."""
+    """Return the type name of an error.
+
+    The error's text is never logged, because it may quote a request.
+    """
     return type(_cause(error)).__name__
 
 
 def event_of(route: Route) -> Event | None:
-    """Return how the calls of a route are logged; None if only denials are."""
+    """Return the audit event of a route, or None if only the route's denials are logged."""
     method = _method(route.path)
     fallback = Event("admin", lambda _request: {"method": method})
     return EVENTS.get(method, fallback if route.access in _ROOT_ONLY else None)
 
 
 def needs_trail(route: Route) -> bool:
-    """Return whether to wrap a route in `audited`.
+    """Return whether a route's handler must be wrapped by `with_audit`.
 
-    Ordinary unary calls stay unwrapped, for speed: the gate logs their denials itself.
+    Ordinary unary calls stay unwrapped, for speed: the access gate logs their denials itself.
     """
     is_listed = _method(route.path) in EVENTS
     return is_listed or route.kind is not Kind.UNARY or event_of(route) is not None
 
 
 def audited(route: Route, handler: Handler, audit: AuditLog, book: AuthBook) -> Handler:
-    """Return a handler that gives each call a `Trail`, and logs its event or denial at the end."""
+    """Wrap a handler so that each call gets an `AuditTrail` and logs its event or denial at the
+    end.
+    """
     event = event_of(route)
 
     async def handle(*arguments: Any) -> Any:
@@ -251,7 +268,7 @@ def audited(route: Route, handler: Handler, audit: AuditLog, book: AuthBook) -> 
 
 
 class _Observed:
-    """Follows the messages of one call, and logs the call when it ends."""
+    """Observes the messages of one call, and writes the audit record when the call ends."""
 
     def __init__(self, trail: Trail, event: Event | None) -> None:
         self._trail = trail
@@ -260,7 +277,7 @@ class _Observed:
         self._outcome: Outcome | None = None
 
     async def run(self, kind: Kind, handler: Handler, request: Any, *rest: Any) -> Any:
-        """Call the handler; ``request`` is an iterator if the call takes many."""
+        """Call the handler. For a bidirectional call, ``request`` is an iterator of requests."""
         if kind is not Kind.BIDI:
             self._see_request(request)
         elif self._event is not None:

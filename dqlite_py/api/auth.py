@@ -1,4 +1,4 @@
-"""etcdserverpb.Auth: users, roles, permissions, and logging in."""
+"""Routes of etcdserverpb.Auth: users, roles, permissions and login."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from dqlite_py.pb import rpc_pb2 as rpc
 AUTH = "/etcdserverpb.Auth/"
 _METHODS = [one.name for one in rpc.DESCRIPTOR.services_by_name["Auth"].methods]
 
-# Answers a request of a caller; only the header's revision is set.
+# Serves one request for a caller. Of the response header, only the revision is set.
 Work = Callable[[Any, Caller | None], Awaitable[Any]]
 
 
 def routes(service: AuthService, headers: HeaderFiller) -> list[Route]:
-    """Return the routes of the Auth service; errors are those of ``service``."""
+    """Return the routes of the Auth service. The handlers raise the errors of ``service``."""
 
     async def authenticate(request: rpc.AuthenticateRequest, call: Call) -> Any:
         return headers.fill(await service.authenticate(request, call.client))
 
     async def status(request: rpc.AuthStatusRequest, call: Call) -> rpc.AuthStatusResponse:
-        # Anybody may ask, but whoever shows a token has to show a good one (etcd behaviour).
+        # No login is required, but a token that is presented must be valid (etcd behaviour).
         await service.caller(call.metadata, call.certificate_name)
         return headers.fill(await service.status(request))
 

@@ -1,4 +1,4 @@
-"""Evaluates a server's backup health record for Describe and for the metrics.
+"""Evaluation of a server's backup health for the Describe call and for the metrics.
 
 The server decides here, once, whether a backup is overdue, so that `status`, the status page and
 the alerts always agree.
@@ -27,7 +27,7 @@ HIDDEN: Final = "reason not shown"
 
 
 def assess(backups: BackupHealth, replica: Replica) -> list[BackupDestination]:
-    """Return the present state of each destination."""
+    """Return the current state of each backup destination of this member."""
     if not backups.destinations:
         return []
     data_bytes = replica.db_size_bytes + sum(one.size_bytes for one in replica.databases.listed())
@@ -35,7 +35,11 @@ def assess(backups: BackupHealth, replica: Replica) -> list[BackupDestination]:
 
 
 def assess_at(backups: BackupHealth, data_bytes: int, now_unix_s: float) -> list[BackupDestination]:
-    """Return the state of each destination of a cluster whose databases hold ``data_bytes``."""
+    """Return the state of each backup destination at the given time.
+
+    ``data_bytes`` is the total size of the databases; a larger cluster gets more time for a
+    snapshot.
+    """
     return [
         _assess(setting, health, data_bytes, now_unix_s)
         for setting, health in zip(SETTINGS, backups.destinations, strict=False)
@@ -64,12 +68,12 @@ def _assess(
 
 
 def _encodable(text: str) -> str:
-    """Return a bounded text that protobuf accepts; a file name need not be valid UTF-8."""
+    """Truncate and escape ``text`` so that protobuf accepts it. A file name may not be valid UTF-8."""
     return text[:MAX_TEXT_LENGTH].encode(errors="backslashreplace").decode()
 
 
 def redact(described: DescribeResponse) -> None:
-    """Remove paths, bucket names and error texts, which only administrators may see."""
+    """Remove backup paths, bucket names and error texts, which only administrators may see."""
     for destination in described.backup_destinations:
         destination.place = ""
         for name in ("snapshot_error", "archive_error", "retention_error"):

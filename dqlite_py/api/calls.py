@@ -1,8 +1,8 @@
-"""What becomes of clients' calls, whether they come as gRPC or as JSON.
+"""Error mapping, metrics and slow-call logging, shared by gRPC and HTTP calls.
 
-Counting one is adding one to a number that is found by the method's path: it happens on the way of
-every call, so the text is put together when somebody scrapes. The families are those of
-grpc-ecosystem's interceptors, as etcd has them.
+Counting a call only increments an integer that is looked up by method path, because it happens on
+every call. The text is formatted when Prometheus scrapes. The metric families are those of
+grpc-ecosystem's interceptors, as in etcd.
 """
 
 from __future__ import annotations
@@ -24,29 +24,29 @@ from dqlite_py.metrics.durations import LONG_SECONDS, Histogram
 
 log = logging.getLogger(__name__)
 
-# Upper bounds in seconds of grpc-ecosystem's histogram.
+# Bucket upper bounds of grpc-ecosystem's latency histogram.
 HANDLING_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-# etcd's bounds of what takes as long as the database is large, from ten milliseconds on.
+# etcd's buckets for calls whose duration grows with the database, starting at 10 ms.
 HASH_S = tuple(0.01 * 2**power for power in range(15))
 
 HASH = "/etcdserverpb.Maintenance/Hash"
 HASH_KV = "/etcdserverpb.Maintenance/HashKV"
 SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 DEFRAGMENT = "/etcdserverpb.Maintenance/Defragment"
-# Calls that read or rewrite the whole database: etcd shows how long each of them takes.
+# Calls that read or rewrite the whole database. etcd has a latency histogram for each of them.
 LONG_CALLS = {HASH: HASH_S, HASH_KV: HASH_S, SNAPSHOT: HASH_S, DEFRAGMENT: LONG_SECONDS}
-# Never counted as slow: bcrypt is slow by design, and anybody can lengthen its queue.
+# Never counted as slow: bcrypt is slow by design, and any client can lengthen its queue.
 AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 USUAL = ObservingConfig()
 LATE = "context deadline exceeded"
-MOST_TOLD_A_SECOND = 10  # of slow calls
+MOST_TOLD_A_SECOND = 10
 
 
 class Calls:
-    """The calls of one server, by the path of their method. Event loop only.
+    """Runs and counts the calls of one server, by method path. Use only on the event loop.
 
-    ``failed`` is told of errors that no client should see. Every method is shown from the start, so
-    that the first call of a kind is seen as an increase.
+    ``failed`` is called with each internal error, which the client does not see. Every method's
+    counters are exported from the start, so that Prometheus sees the first call as an increase.
     """
 
     stopped = Refused(*status_of(ServerStopped()))
@@ -60,18 +60,18 @@ class Calls:
         self._methods = {route.path: route.kind for route in routes}
         self.failed = failed
         self.begun = dict.fromkeys(self._methods, 0)
-        self.received = dict.fromkeys(self._methods, 0)  # messages, of calls that may bring many
-        self.sent = dict.fromkeys(self._methods, 0)  # messages, of calls that may answer with many
+        self.received = dict.fromkeys(self._methods, 0)  # messages of client streams
+        self.sent = dict.fromkeys(self._methods, 0)  # messages of server streams
         self._ended = {path: [0] * len(Code) for path in self._methods}  # by status code
         self.long_s = {path: Histogram(bounds) for path, bounds in LONG_CALLS.items()}
         timed = self._methods if observing.has_call_durations else ()
         self._handling_s = {path: Histogram(HANDLING_S) for path in timed}
         self._slow_s = observing.slow_call_s
-        self.slow = 0  # calls that took longer
-        self._second = self._told = 0  # a second, and how many of its slow calls are logged
+        self.slow = 0  # unary calls that took longer than ``_slow_s``
+        self._second = self._told = 0  # the current second, and the slow calls logged in it
 
     def handled(self, path: str, code: Code, taken_s: float, client: str) -> None:
-        """Take note of a finished call: every one passes here, with its client's address."""
+        """Record a finished call in the metrics, and log it if it was slow. Every call ends here."""
         self._ended[path][code] += 1
         if path in self.long_s:
             self.long_s[path].observe(taken_s)
@@ -82,7 +82,7 @@ class Calls:
             self._tell_slow(path, code, taken_s, client)
 
     def _tell_slow(self, path: str, code: Code, taken_s: float, client: str) -> None:
-        """Log a slow call, unless this second has many: all are slow where there is no time."""
+        """Log a slow call, with a rate limit, because on an overloaded server all calls are slow."""
         second = int(monotonic())
         if second != self._second:
             self._second, self._told = second, 0
@@ -92,16 +92,16 @@ class Calls:
             log.warning("a call took long", extra={**fields, "client": client})
 
     async def run(self, route: Route, call: Call, *arguments: Any) -> Any:
-        """Make a call that did not come as gRPC; return what its handler does.
+        """Run a route's handler for a call that did not arrive over gRPC, and return its result.
 
-        ``arguments`` are those of the handler before the call. Raises Refused for the handler's
-        errors, which are its cause, and when the deadline passes; BodyUnusable and MalformedJson
-        are passed on.
+        ``arguments`` are passed to the handler before ``call``. Raises Refused if the deadline
+        passes or the handler fails; in the latter case the handler's error is the cause.
+        BodyUnusable and MalformedJson propagate unchanged.
         """
         loop = asyncio.get_running_loop()
         self.begun[route.path] += 1
         began_s = loop.time()
-        code = Code.CANCELLED  # unless the handler comes to an end of its own
+        code = Code.CANCELLED  # unless the handler returns or fails
         deadline: asyncio.Timeout | None = None
         try:
             if call.remaining_s is None:
@@ -127,7 +127,7 @@ class Calls:
         return result
 
     def refusal(self, path: str, error: Exception) -> Refused:
-        """Return what a client is told of an error that a handler raised."""
+        """Convert a handler's error to the gRPC status for the client, and report internal errors."""
         if isinstance(error, Refused):
             return error
         code, message = status_of(error)
@@ -136,16 +136,16 @@ class Calls:
         return Refused(code, message)
 
     def under_way(self, path: str) -> int:
-        """Return how many calls of a method have no status yet."""
+        """Return the number of calls of a method that have started but not finished."""
         return self.begun[path] - sum(self._ended[path])
 
     def ended(self, paths: Iterable[str], codes: Iterable[Code]) -> int:
-        """Return how many calls of ``paths`` ended with one of ``codes``."""
+        """Return the number of calls of ``paths`` that finished with one of ``codes``."""
         found = [self._ended[path] for path in paths if path in self._ended]
         return sum(counts[code] for counts in found for code in codes)
 
     def lines(self) -> Iterator[str]:
-        """Yield the families in Prometheus' text format."""
+        """Yield the gRPC metric families in Prometheus' text format."""
         yield text.head("grpc_server_handled_total", "counter", "Calls finished, by status code.")
         for path in self._methods:
             prefix = f"grpc_server_handled_total{{{self._labels(path)},grpc_code="

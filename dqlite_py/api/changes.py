@@ -1,4 +1,4 @@
-"""GET /db/changes: what changes in a database, as lines of JSON or as a browser's EventSource."""
+"""GET /db/changes: a database's change feed as JSON lines or as server-sent events."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ STALE_LOGIN: Final = (AuthOldRevision, InvalidAuthToken, UserEmpty)
 
 
 class ChangesPage:
-    """Answers with one line for each response of the call, for as long as the client listens."""
+    """Streams the responses of the Changes call, one per line, until the client disconnects."""
 
     def __init__(self, routes: Mapping[str, Route], calls: Calls, callers: WebCallers) -> None:
         self._route = routes[CALL]
@@ -40,7 +40,7 @@ class ChangesPage:
         self._callers = callers
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Answer one request; raise Refused for what can not be answered at all."""
+        """Serve one request. Raises Refused if the feed cannot be started."""
         await request.read(PAGE_BODY_BYTES)
         if request.method != "GET":
             raise Refused(Code.UNIMPLEMENTED, f"{PATH} takes GET")
@@ -48,7 +48,7 @@ class ChangesPage:
         if strange := said.keys() - ASKS:
             why = f"{min(strange)} is not known here: there are {', '.join(ASKS)}"
             raise Refused(Code.INVALID_ARGUMENT, why)
-        since = request.headers.get("last-event-id", "")  # a browser that connects again
+        since = request.headers.get("last-event-id", "")  # sent by a browser that reconnects
         asked = pb.ChangesRequest(
             database=said.get("database", [DATABASE])[-1],
             tables=[name for name in said.get("table", []) if name],
@@ -62,15 +62,17 @@ class ChangesPage:
             # An EventSource never reconnects after a status other than 200.
             if not lines.begun and not (lines.is_events and is_retryable):
                 raise
-            if isinstance(refused.__cause__, NotRead):  # nor would it read the end
+            # A stalled client would not read a final line.
+            if isinstance(refused.__cause__, NotRead):
                 raise BodyUnusable(HTTPStatus.SERVICE_UNAVAILABLE, refused.text) from refused
             await lines.end(plain(refused.text), is_retryable=is_retryable)
 
     async def _follow(self, request: WebRequest, asked: pb.ChangesRequest, lines: _Lines) -> None:
-        """Run the call. Raises Refused.
+        """Run the Changes call. Raises Refused.
 
-        A password is exchanged for a token before the call lets this member catch up. If the
-        member then learns that authentication is on or that users changed, it logs in once more.
+        A password is exchanged for a token before the call lets this member catch up. If the member
+        then learns that authentication is on or that users have changed, this method logs in again
+        and retries once.
         """
         try:
             await self._calls.run(self._route, await self._log_in(request), asked, lines.send)
@@ -88,7 +90,7 @@ class ChangesPage:
 
 
 class _Lines:
-    """Writes responses as lines of JSON, or as events that have their position as ``id``."""
+    """Writes feed responses as JSON lines, or as server-sent events with the position as ``id``."""
 
     def __init__(self, response: WebResponse, *, is_events: bool) -> None:
         self.begun = False
@@ -97,7 +99,7 @@ class _Lines:
         self._json = Writer(pretty=False, blob_array=False)
 
     async def send(self, found: pb.ChangesResponse) -> None:
-        """Write a response."""
+        """Write one response of the Changes call."""
         line: dict[str, Any] = {"position": found.position}
         if found.packed_changes:
             line["changes"] = msgpack.unpackb(found.packed_changes)
@@ -106,7 +108,9 @@ class _Lines:
         await self._write(line, f"id: {found.position}\n")
 
     async def end(self, error: str, *, is_retryable: bool) -> None:
-        """Write the last line: why the feed ends, and whether to resume at the same position."""
+        """Write the last line: why the feed ends, and whether the client can resume at the same
+        position.
+        """
         line = {"error": error, "retryable": True} if is_retryable else {"error": error}
         await self._write(line, "event: end\n")
 

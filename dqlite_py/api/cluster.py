@@ -1,4 +1,4 @@
-"""etcdserverpb.Cluster: who belongs to the cluster."""
+"""Routes of etcdserverpb.Cluster: listing and changing the members."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dqlite_py.replica.contract import Member, ReplicaPort
 
 
 class _ClusterCalls:
-    """Answers carry no revision (etcd behaviour)."""
+    """Handlers of the Cluster service. Their responses carry no revision (etcd behaviour)."""
 
     def __init__(self, replica: ReplicaPort, headers: HeaderFiller) -> None:
         self._replica = replica
@@ -30,7 +30,7 @@ class _ClusterCalls:
         check_urls(request.peerURLs)
         added = await self._replica.add_member(list(request.peerURLs), is_learner=request.isLearner)
         members = self._replica.members()
-        # As it stands in the list: a voter that was added begins as a learner.
+        # Report the member as it is listed: a member added as a voter starts as a learner.
         member = next((one for one in members if one.id == added.id), added)
         response = rpc.MemberAddResponse(
             member=member_message(member), members=[member_message(one) for one in members]
@@ -69,8 +69,8 @@ class _ClusterCalls:
 def routes(replica: ReplicaPort, headers: HeaderFiller) -> list[Route]:
     """Return the routes of the Cluster service.
 
-    Adding and updating raise MemberBadUrls for peer URLs that no member could be reached at; all
-    other errors are those of the replica.
+    MemberAdd and MemberUpdate raise MemberBadUrls for malformed peer URLs. All other errors come
+    from the replica.
     """
     calls = _ClusterCalls(replica, headers)
     path = "/etcdserverpb.Cluster/"
@@ -84,7 +84,7 @@ def routes(replica: ReplicaPort, headers: HeaderFiller) -> list[Route]:
 
 
 def member_message(member: Member) -> rpc.Member:
-    """Return ``member`` as the API's message."""
+    """Convert a member record to etcd's Member message."""
     return rpc.Member(
         ID=member.id,
         name=member.name,

@@ -1,7 +1,7 @@
-"""v3lockpb.Lock and v3electionpb.Election, which are made of other services' calls.
+"""Routes of v3lockpb.Lock and v3electionpb.Election, built on the KV, Lease and Watch routes.
 
-etcd serves them through a client of itself. So does this server: each step has the checks, the
-rights and the errors of the same call from outside.
+etcd implements these services with an in-process client, and so does this server. Each step
+therefore has the validation, permissions and errors of the same call from an external client.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ LOCK = "/v3lockpb.Lock/"
 ELECTION = "/v3electionpb.Election/"
 REQUIRE_LEADER = "hasleader"
 
-# What a client may retry, or must report, keeps its code. etcd itself says UNKNOWN of all errors
-# here, with their texts, because they have passed through a client of its own.
+# Errors that a client may retry, or must report, keep their code. etcd returns UNKNOWN with the
+# original text for all errors here, because they have passed through its in-process client.
 KEPT = frozenset((Code.UNAVAILABLE, Code.INTERNAL))
 
-JUDGED_WITHIN = Access.ANYBODY  # by the calls that these are made of
+JUDGED_WITHIN = Access.ANYBODY
 
 Served = Mapping[str, Route]
 Handler = Callable[[Client, Any], Awaitable[Any]]
 
 
 def routes(served: Served) -> list[Route]:
-    """Return the routes of both services, which rest on the calls of ``served``.
+    """Return the Lock and Election routes, which call the routes in ``route_table``.
 
-    Errors are those of these calls, with the code UNKNOWN unless it is UNAVAILABLE or INTERNAL.
+    Errors of those inner calls get the code UNKNOWN, unless it is UNAVAILABLE or INTERNAL.
     """
     line = Line()
     return [*_lock_routes(served, Locks(line)), *_election_routes(served, Elections(line))]
@@ -88,14 +88,14 @@ def _told(error: DqliteError) -> Exception:
 
 
 class _Enough(Exception):
-    """Ends a watch that has served its purpose."""
+    """Raised to end an inner watch once it has seen the awaited event."""
 
 
 class InsideClient:
-    """Calls the routes of ``served`` in the name of one caller.
+    """Calls this server's own routes with the credentials of one client.
 
-    A caller that asked for a leader has been told whether there is one; while it waits, its
-    watches go on without, as in etcd.
+    The ``hasleader`` metadata was checked when the outer call began and is not passed on. As in
+    etcd, the inner watches of a waiting client therefore survive the loss of the leader.
     """
 
     def __init__(self, served: Mapping[str, Route], caller: Call) -> None:
@@ -104,19 +104,19 @@ class InsideClient:
         self._call = replace(caller, metadata=metadata, remaining_s=None, takes_flowing=False)
 
     async def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
-        """Read an interval of keys."""
+        """Read a range of keys."""
         found: rpc.RangeResponse | InPieces = await self._ask("/etcdserverpb.KV/Range", request)
-        if isinstance(found, InPieces):  # values are large
+        if isinstance(found, InPieces):  # a large response arrives encoded
             return rpc.RangeResponse.FromString(b"".join(found))
         return found
 
     async def txn(self, request: rpc.TxnRequest) -> rpc.TxnResponse:
-        """Compare, then run one of two lists of operations, atomically."""
+        """Evaluate the comparisons, then atomically run the success or the failure operations."""
         response: rpc.TxnResponse = await self._ask("/etcdserverpb.KV/Txn", request)
         return response
 
     async def delete_range(self, request: rpc.DeleteRangeRequest) -> rpc.DeleteRangeResponse:
-        """Delete an interval of keys."""
+        """Delete a range of keys."""
         response: rpc.DeleteRangeResponse = await self._ask("/etcdserverpb.KV/DeleteRange", request)
         return response
 
@@ -128,7 +128,10 @@ class InsideClient:
         return response
 
     async def watch(self, create: rpc.WatchCreateRequest, see: See) -> None:
-        """Watch until ``see`` returns true for an answer; what it raises ends the watch too."""
+        """Watch until the callback returns true for a response.
+
+        If the callback raises, the watch ends too.
+        """
 
         async def requests() -> AsyncIterator[rpc.WatchRequest]:
             yield rpc.WatchRequest(create_request=create)

@@ -1,4 +1,4 @@
-"""This product's own calls beside etcd's: joining, and examining one member's files."""
+"""Routes of dqlite.v1.Join, through which new servers join the cluster."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ JOIN = "/dqlite.v1.Join/"
 
 
 def join_routes(service: JoinService) -> list[Route]:
-    """Return the calls by which servers join; a learner serves them too, the leader decides."""
+    """Return the Join routes. A learner serves them too, because the leader makes the decision."""
     return [
         route(
             JOIN + "Challenge",
             service.challenge,
-            Access.ANYBODY,  # who joins proves its knowledge of the cluster's secret
+            Access.ANYBODY,  # a joiner proves that it knows the cluster token instead
             learner_serves=always,
         ),
         route(JOIN + "Redeem", service.redeem, Access.ANYBODY, learner_serves=always),

@@ -1,4 +1,4 @@
-"""Which number of which part is which series; see ``metrics.catalogue`` for the series."""
+"""The binding of each series in ``metrics.catalogue`` to the component that has its value."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from dqlite_py.version import CLUSTER_VERSION, SERVER_VERSION
 from dqlite_py.watch.hub import WatchHub
 
 _RANGE = "/etcdserverpb.KV/Range"
-# Methods whose effect goes through consensus, by service.
+# The methods that write through Raft, by service.
 _WRITES = {
     "KV": ("Put", "DeleteRange", "Txn", "Compact"),
     "Lease": ("LeaseGrant", "LeaseRevoke"),
@@ -45,21 +45,21 @@ _WRITES = {
     ),
 }
 WRITES = tuple(f"/etcdserverpb.{name}/{one}" for name, every in _WRITES.items() for one in every)
-UNCERTAIN = (Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE)  # of writes not known to be committed
+UNCERTAIN = (Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE)  # the write may or may not have committed
 
 Sources = dict[str, Callable[[], Values]]
 
 
 @dataclass(slots=True)
 class ServerCounts:
-    """What the composition root counts itself."""
+    """Counters that belong to the server as a whole, not to one of its components."""
 
     wal_fsync_s: Histogram = field(default_factory=Histogram)
     connections_ended: Counter[tuple[str, ...]] = field(default_factory=Counter)
     handshakes_refused: Counter[tuple[str, ...]] = field(default_factory=Counter)
 
     def connection_ended(self, reason: str) -> None:
-        """Count a client's connection that the server ended, by a short reason."""
+        """Count a client connection that the server closed; ``reason`` becomes the metric's label."""
         self.connections_ended[(reason,)] += 1
 
     def tls_refused(self, port: str) -> None:
@@ -69,7 +69,10 @@ class ServerCounts:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """The parts of a server that know its figures. ``quota_bytes`` below zero: no quota."""
+    """The components of a server that metrics are read from.
+
+    A negative ``quota_bytes`` means no quota.
+    """
 
     replica: Replica
     machine: EtcdMachine
@@ -86,7 +89,7 @@ class Measured:
 
 
 def bind(metrics: Metrics, parts: Measured) -> None:
-    """Show the figures of one server."""
+    """Register a getter with ``metrics`` for every series that a server exports."""
     metrics.show(
         **_server(parts),
         **_consensus(parts.replica, parts.calls),
@@ -281,7 +284,9 @@ def _snapshots(figures: Figures) -> Sources:
 
 
 def _scheduled_snapshots(backups: BackupHealth) -> Sources:
-    """Return the unlabelled series, which describe the destination that is worst off."""
+    """Return the unlabelled snapshot series, which describe the destination with the oldest
+    snapshot.
+    """
 
     def stalest() -> DestinationHealth:
         return min(
@@ -302,7 +307,10 @@ def _scheduled_snapshots(backups: BackupHealth) -> Sources:
 
 
 def _backups(backups: BackupHealth, replica: Replica) -> Sources:
-    """Return the series per destination. Metrics are public, so a label names only the setting."""
+    """Return the backup series of each destination.
+
+    Metrics are public, so the label is the name of the setting, not the path or bucket.
+    """
 
     def assessed() -> list[BackupDestination]:
         return backup_health.assess(backups, replica)
@@ -375,7 +383,7 @@ def _certificates(dates: CertificateDates) -> Sources:
 
 def _process() -> Sources:
     return {
-        # One is what reads the list.
+        # Listing the directory itself opens one descriptor.
         "os_fd_used": lambda: len(os.listdir("/proc/self/fd")) - 1,
         "os_fd_limit": lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
     }

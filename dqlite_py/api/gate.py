@@ -1,11 +1,12 @@
-"""Whether a call may be made here and now, by who makes it: what every call passes.
+"""The access gate: the checks that every call passes before its handler runs.
 
-First what this member's state asks for (etcd behaviour): the client-api-version metadata must be
-text, ``hasleader: true`` asks for a member that knows a leader, a learner serves few calls.
+The gate first applies etcd's preconditions. The client-api-version metadata must be valid UTF-8,
+``hasleader: true`` requires a member that knows a leader, and a learner serves only a few calls.
 
-Then, while authentication is on, who calls: each route names who may. What a caller may do with
-which keys is judged where the request is executed or read: the leader's writer, the reader, the
-watch stream. Denials and administrative calls go to the audit log: see ``audit``.
+If authentication is on, the gate then identifies the caller and enforces the route's ``Access``
+level. Permissions on individual keys are checked where the request is executed: in the leader's
+writer, the reader or the watch stream. Denials and administrative calls go to the audit log; see
+``audit``.
 """
 
 from __future__ import annotations
@@ -29,19 +30,20 @@ from dqlite_py.replica.contract import ReplicaPort
 
 T = TypeVar("T")
 
-UNKNOWN_VERSION = "unknown"  # of a client that does not tell (etcd's word)
-MOST_VERSIONS = 32  # clients choose the text, so beyond it they are counted together
+UNKNOWN_VERSION = "unknown"  # etcd's label for a client that sends no version
+# Clients choose the label, so any further versions are counted together as "other".
+MOST_VERSIONS = 32
 LEADERLESS_CHECKS = 3  # consecutive election timeouts without a leader that end a stream
-MOST_ATTEMPTS = 10  # at a call, while users keep changing
+MOST_ATTEMPTS = 10  # per call, while users and roles keep changing
 _ROOT = frozenset({Access.ROOT, Access.ROOT_HERE, Access.ROOT_UNJUDGED})
 _USER = frozenset({Access.USER, Access.USER_HERE})
 _HERE = frozenset({Access.ROOT_HERE, Access.USER_HERE})
 
 
 class Gate:
-    """Wraps routes so that handlers run only for calls that may be served, and know who calls.
+    """Wraps routes so that a handler runs only for a permitted call, with the caller identified.
 
-    Without a ``replica`` only users are asked about.
+    Without a ``replica``, the gate checks authentication only, not leadership or learner status.
     """
 
     def __init__(
@@ -54,22 +56,25 @@ class Gate:
         self._auth = auth
         self._replica = replica
         self._leadership = _Leadership(self._has_leader, election_timeout_s)
-        self.unary_versions: Counter[str] = Counter()  # calls by the API version of their client
+        self.unary_versions: Counter[str] = Counter()
         self.stream_versions: Counter[str] = Counter()
 
     @property
     def book(self) -> AuthBook:
-        """What is known of users."""
+        """This member's cached users, roles and permissions."""
         return self._auth.book
 
     def certificate_user(self, call: Call) -> str | None:
-        """Return whom a call's certificate names as its user, None if that does not count."""
+        """Return the user named by the call's client certificate, or None if the certificate is not
+        used for login.
+        """
         return self._auth.certificate_user(call.metadata, call.certificate_name)
 
     async def as_caller(self, call: Call, work: Callable[[Caller | None], Awaitable[T]]) -> T:
-        """Run ``work`` with who calls, for services that judge each message of a stream.
+        """Authenticate the call and run ``work`` with the caller, for services that authorize each
+        message of a stream.
 
-        None while authentication is off. Raises InvalidAuthToken.
+        The caller is None while authentication is off. Raises InvalidAuthToken.
         """
         if self._auth.book.is_off:
             return await work(None)
@@ -77,11 +82,13 @@ class Gate:
         return await self._attempt(call, Access.JUDGED, lambda known: work(known.caller), trail)
 
     def guard(self, routes: Iterable[Route]) -> list[Route]:
-        """Return the routes with their handlers behind the gate; they find the caller in the call.
+        """Return the routes with the gate's checks in front of each handler, which finds the user
+        in ``Call.caller``.
 
-        A refused call raises InvalidClientApiVersion, NotSupportedForLearner or NoLeader, then
-        InvalidAuthToken, UserEmpty, UserNotFound or PermissionDenied. A stream that asks for a
-        leader is ended with NoLeader once none has been known for three election timeouts.
+        A rejected call raises InvalidClientApiVersion, NotSupportedForLearner or NoLeader.
+        Authentication follows, and raises InvalidAuthToken, UserEmpty, UserNotFound or
+        PermissionDenied. A stream that requires a leader ends with NoLeader once no leader has been
+        known for three election timeouts.
         """
         return [
             replace(
@@ -102,7 +109,9 @@ class Gate:
         return Trail(self._auth.audit, self._auth.book, path, call.client)
 
     def _at_once(self, answer: AtOnce) -> AtOnce:
-        """Return what answers calls of which nothing has to be asked here."""
+        """Wrap a route's fast path so that it serves only calls that need none of the gate's
+        checks.
+        """
         replica, book, versions = self._replica, self._auth.book, self.unary_versions
 
         def admitted(message: bytes, call: Call) -> bytes | Awaitable[Any] | None:
@@ -110,7 +119,7 @@ class Gate:
             if call.metadata or not book.is_off or learns:
                 return None
             found = answer(message, call)
-            if found is not None:  # otherwise the handler counts it
+            if found is not None:  # otherwise the general path counts the call
                 versions[UNKNOWN_VERSION] += 1
             return found
 
@@ -127,15 +136,16 @@ class Gate:
             if metadata:
                 self._check_metadata(call)
             version = metadata.get("client-api-version", UNKNOWN_VERSION)
-            if version in versions:  # nearly always
+            if version in versions:  # the common case
                 versions[version] += 1  # type: ignore[index]
             else:
                 _count_new(versions, version)
-            # A leader is no learner, and knows the former at once.
+            # ``is_leader`` is the cheaper test, and a leader is never a learner.
             learns = replica is not None and not replica.is_leader and replica.is_learner
             if learns and not learner_serves(request):
                 raise NotSupportedForLearner
-            # A token says that authentication may be on, and this member not know it yet.
+            # A token suggests that authentication may be on, although this member does not know it
+            # yet.
             doubtful = unjudged or (metadata and _bears_token(call))
             if anybody or (book.is_off and not doubtful):
                 return handler(request, call)
@@ -188,11 +198,12 @@ class Gate:
     async def _attempt(
         self, call: Call, access: Access, work: Callable[[Call], Awaitable[T]], trail: Trail
     ) -> T:
-        """Run ``work`` for who calls, again if users had changed without this member knowing.
+        """Authorize the call and run ``work``; retry if this member's auth state turns out to be
+        stale.
 
-        Nothing has been done when it raises AuthOldRevision or UserEmpty, so that a client never
-        sees the former for a token that is still good: better than etcd. A token that has the
-        revision in it, or no token at all, gains nothing by another attempt.
+        ``work`` has had no effect when it raises AuthOldRevision or UserEmpty. Unlike with etcd, a
+        client therefore never sees AuthOldRevision for a token that is still valid. A retry cannot
+        help a token that embeds its revision, or a call without a token, so those errors propagate.
         """
         last: Caller | None = ANONYMOUS
         try:
@@ -211,7 +222,9 @@ class Gate:
         raise AuthOldRevision
 
     async def _admit(self, call: Call, access: Access, trail: Trail) -> Call:
-        """Return the call with its caller; raise if the caller may not make it."""
+        """Return the call with its authenticated caller; raise if the caller lacks the access
+        level.
+        """
         auth = self._auth
         known = await (
             auth.before_change() if access is Access.ROOT_UNJUDGED else auth.book.known()
@@ -221,9 +234,9 @@ class Gate:
         caller = await auth.caller(call.metadata, call.certificate_name) or ANONYMOUS
         trail.user = caller.name
         if caller is ANONYMOUS and access not in _HERE and not (await auth.newest()).enabled:
-            return call  # switched off, and this member had not heard of it
+            return call  # authentication was disabled, and this member had lagged
         if access in _ROOT:
-            # The newest state there is: what was revoked before this call does not count.
+            # Use the latest state, so that a role revoked before this call no longer grants access.
             state = await (auth.book.known() if access in _HERE else auth.newest())
             if state.version != known.version:  # the token may have been revoked too
                 caller = await auth.caller(call.metadata, call.certificate_name) or ANONYMOUS
@@ -233,22 +246,25 @@ class Gate:
             state.require_user(caller)
             return replace(call, caller=caller, is_restricted=not state.is_root(caller))
         elif caller is ANONYMOUS:
-            raise UserEmpty  # whoever says nothing learns nothing of the request either
+            raise UserEmpty  # an anonymous client must not even get validation errors
         return replace(call, caller=caller)
 
 
 class _Leadership:
-    """Ends streams that ask for a leader when there is none; one timer serves all of them."""
+    """Ends the streams that require a leader when the leader is lost. One timer serves all streams."""
 
     def __init__(self, has_leader: Callable[[], bool], election_timeout_s: float) -> None:
         self._has_leader = has_leader
         self._election_timeout_s = election_timeout_s
         self._misses = 0
-        self._streams: dict[asyncio.Task[Any], bool] = {}  # by task, whether it lost its leader
+        # By task: whether this monitor cancelled it.
+        self._streams: dict[asyncio.Task[Any], bool] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     async def lead(self, handling: Awaitable[None]) -> None:
-        """Run a stream; raise NoLeader when none has been known for three election timeouts."""
+        """Run a stream's handler; raise NoLeader once no leader has been known for three election
+        timeouts.
+        """
         task = asyncio.current_task()
         assert task is not None
         self._streams[task] = False
@@ -300,7 +316,8 @@ def _wants_leader(call: Call) -> bool:
 
 
 def _count_new(versions: Counter[str], version: str | bytes) -> None:
-    text = version if isinstance(version, str) else version.decode()  # checked before
+    # Validated by ``_check_metadata``.
+    text = version if isinstance(version, str) else version.decode()
     text = text or UNKNOWN_VERSION
     if text not in versions and len(versions) >= MOST_VERSIONS:
         text = "other"

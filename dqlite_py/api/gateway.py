@@ -1,8 +1,8 @@
-"""etcd's JSON gateway: the calls of the route table for clients that speak HTTP and JSON only.
+"""etcd's JSON gateway, which serves the route table to clients that speak only HTTP and JSON.
 
-POST carries the whole request as one JSON object. A call that streams takes objects one after
-another and answers each message in a line of its own, ``{"result":...}``; see ``json_messages`` for
-the encodings. Errors have the fields of etcd 3.5 and those of 3.6 and 3.7.
+A POST carries the request as one JSON object. A streaming call reads consecutive objects and sends
+each response on its own line, as ``{"result":...}``. ``json_messages`` defines the encoding. Errors
+have the fields of etcd 3.5 as well as those of 3.6 and 3.7.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from dqlite_py.loop.aside import Aside
 
 T = TypeVar("T")
 
-# A new service needs its lines here only.
+# To expose a new service as JSON, add its paths here; nothing else is needed.
 _BY_SERVICE: Mapping[str, Mapping[str, str]] = {
     "etcdserverpb.KV": {
         "kv/range": "Range",
@@ -101,9 +101,9 @@ _BY_SERVICE: Mapping[str, Mapping[str, str]] = {
 }
 
 PREFIX = "/v3/"
-OLD_PREFIX = "/v3beta/"  # served as PREFIX; /v3alpha/ is gone from etcd
+OLD_PREFIX = "/v3beta/"  # an alias of /v3/; etcd has dropped /v3alpha/
 
-# Path to method path. A method that the server's table does not have is UNIMPLEMENTED.
+# A method that is listed here but missing from the server's route table is UNIMPLEMENTED.
 METHODS: Mapping[str, str] = {
     PREFIX + path: f"/{service}/{method}"
     for service, methods in _BY_SERVICE.items()
@@ -122,17 +122,19 @@ READ_METHODS = frozenset(
     )
 )  # fmt: skip
 
-# Base64 makes bytes longer by a third; the rest is for names and space.
+# Base64 adds a third to the size of bytes; the rest allows for field names and whitespace.
 BODY_FACTOR = 2
-# Python takes a second for what protobuf reads in milliseconds; others must not wait for that.
+# JSON conversion can take a second for a message that protobuf parses in milliseconds. Messages of
+# this size or more are converted in a worker thread, so that other requests do not wait.
 ASIDE_BYTES = 64 * 1024
 METADATA_PREFIX = "grpc-metadata-"
-# Says to a handler, as in etcd, that the caller is the gateway and not who its certificate names.
+# As in etcd, marks a call as coming from the gateway, so that no client certificate is used for
+# login.
 GATEWAY_MARK = "grpcgateway-accept"
 
 OK_HEADERS = [("content-type", JSON), ("grpc-metadata-content-type", "application/grpc")]
 
-# The usual mapping of gRPC gateways; what is not here is an error of the server.
+# The usual mapping of gRPC gateways. Any other code becomes 500.
 HTTP_STATUS: Mapping[Code, HTTPStatus] = {
     Code.OK: HTTPStatus.OK,
     Code.CANCELLED: HTTPStatus.REQUEST_TIMEOUT,
@@ -152,10 +154,11 @@ HTTP_STATUS: Mapping[Code, HTTPStatus] = {
 
 
 class Gateway:
-    """Serves every path of ``METHODS`` over a table of routes.
+    """Translates HTTP requests for the paths in ``METHOD_BY_URL_PATH`` into calls of the route
+    table.
 
-    A request may have ``most_message_bytes`` as protobuf and twice as many as JSON. ``calls`` are
-    told of as those over gRPC are.
+    A request may be up to ``max_message_bytes`` long as protobuf, and twice that as JSON. The calls
+    are counted in the same metrics as gRPC calls.
     """
 
     def __init__(
@@ -173,11 +176,11 @@ class Gateway:
         self._aside = _Aside()
 
     def serves(self, path: str) -> bool:
-        """Whether ``path`` is below one of the gateway's prefixes."""
+        """Return whether ``path`` is below one of the gateway's prefixes."""
         return path.startswith((PREFIX, OLD_PREFIX))
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Answer one request; see ``WebHandler``. Raises BodyUnusable."""
+        """Serve one HTTP request; see ``WebHandler``. Raises BodyUnusable."""
         path = request.path
         if path.startswith(OLD_PREFIX):
             path = PREFIX + path.removeprefix(OLD_PREFIX)
@@ -208,7 +211,7 @@ class Gateway:
             await answer.fail(refused.code, refused.text)
 
     async def _ask(self, route: Route, call: Call, request: WebRequest, answer: _Answer) -> None:
-        """Make a call of one request."""
+        """Run a unary or server-streaming call, whose only request is the HTTP body."""
         try:
             text = utf8(await request.read(BODY_FACTOR * self._most_message_bytes))
             message = await self._aside.run(len(text), from_json, text, route.request_type)
@@ -230,7 +233,7 @@ class Gateway:
     async def _converse(
         self, route: Route, call: Call, request: WebRequest, answer: _Answer
     ) -> None:
-        """Make a call of a stream of requests."""
+        """Run a bidirectional call, whose requests are the consecutive objects in the HTTP body."""
         most_bytes = BODY_FACTOR * self._most_message_bytes
         messages = _Messages(request, route, most_bytes, self._aside, self._calls.received)
         try:
@@ -242,20 +245,24 @@ class Gateway:
 
 
 class _Aside:
-    """Does what takes long in a thread, one piece at a time so that the loop keeps its half."""
+    """Runs large conversions in a single worker thread, so that the event loop keeps half of the
+    CPU time.
+    """
 
     def __init__(self) -> None:
         self._thread = Aside(1)
 
     async def run(self, size_bytes: int, work: Callable[..., T], *arguments: Any) -> T:
-        """Return what ``work`` returns, or raise what it raises; small pieces are done at once."""
+        """Call ``work`` and return its result: inline for a small message, in the worker thread
+        otherwise.
+        """
         if size_bytes < ASIDE_BYTES:
             return work(*arguments)
         return await self._thread.run(work, *arguments)
 
 
 class _Messages:
-    """The requests of a stream, as they arrive."""
+    """The request messages of a bidirectional call, decoded as they arrive."""
 
     def __init__(
         self,
@@ -272,7 +279,7 @@ class _Messages:
         self._first: Any = None
 
     async def prefetch(self) -> None:
-        """Read the first one, so that what is no request at all never becomes a call."""
+        """Read the first request, so that a malformed body is rejected before the call starts."""
         async for text in self._objects:
             self._first = await self._read(text)
             return
@@ -307,7 +314,7 @@ async def _objects(request: WebRequest, most_bytes: int) -> AsyncIterator[str]:
 
 
 class _Share:
-    """What a stream's incomplete object holds of what all may hold together."""
+    """One stream's share of the server-wide memory budget for incomplete requests."""
 
     def __init__(self, budget: Budget | None, splitter: ObjectSplitter) -> None:
         self._budget = budget
@@ -316,7 +323,7 @@ class _Share:
         self._given_way = False
 
     def hold(self) -> None:
-        """Take what is kept now; raise BodyUnusable if it is too much."""
+        """Charge the buffered bytes to the budget; raise BodyUnusable if the budget is exhausted."""
         more_bytes = self._splitter.held_bytes - self._held_bytes
         if self._budget is not None:
             self._given_way = not self._budget.take(more_bytes, self)
@@ -324,26 +331,29 @@ class _Share:
             self._held_bytes += more_bytes
 
     def require(self) -> None:
-        """Raise BodyUnusable if this stream had to give way."""
+        """Raise BodyUnusable if the budget has evicted this stream."""
         if self._given_way:
             raise BodyUnusable(503, TOO_MUCH)
 
     def give_back(self) -> None:
-        """Hold nothing any more."""
+        """Return all of this stream's bytes to the budget."""
         if self._budget is not None:
             self._budget.take(-self._held_bytes, self)
             self._budget.forget(self)
         self._held_bytes = 0
 
     def give_way(self) -> None:
-        """Drop what is kept; the stream fails with what comes next."""
+        """Discard the buffer to free memory for other requests. The stream fails on its next chunk."""
         self.give_back()
         self._splitter.drop()
         self._given_way = True
 
 
 class _Answer:
-    """Sends results and errors; ``streams``: each of them in a line, as a message of its own."""
+    """Sends the results and errors of one gateway call.
+
+    A streaming call sends one line per message.
+    """
 
     def __init__(self, response: WebResponse, aside: _Aside) -> None:
         self.streams = False
@@ -352,14 +362,16 @@ class _Answer:
         self._begun = False
 
     async def whole(self, route: Route, message: Any) -> None:
-        """Answer with one message."""
+        """Send the response of a unary call."""
         body = (await self._json(route, message)).encode()
         self._begun = True
         await self._response.start(200, OK_HEADERS, body_bytes=len(body))
         await self._response.write(body)
 
     def sender(self, route: Route, sent: dict[str, int]) -> Callable[[Any], Any]:
-        """Return what a streaming handler sends with: each message becomes a line."""
+        """Return the ``send`` function for a streaming handler, which writes each message as a
+        line.
+        """
 
         async def send_line(message: Any) -> None:
             for one in each(message):
@@ -369,19 +381,19 @@ class _Answer:
         return send_line
 
     async def end(self) -> None:
-        """End a stream that may have had no message."""
+        """Finish a stream, sending the headers if it had no message."""
         if not self._begun:
             await self._begin()
 
     async def fail(self, code: Code, text: str, headers: Headers | None = None) -> None:
-        """Tell of an error: as the answer, or as a stream's last line."""
+        """Send an error as the whole response or, if a stream has started, as its last line."""
         status = HTTP_STATUS.get(code, HTTPStatus.INTERNAL_SERVER_ERROR)
         line = {
             "grpc_code": int(code),
             "http_code": int(status),
             "message": text,
             "http_status": status.phrase,
-            "code": int(code),  # its name from etcd 3.6 on
+            "code": int(code),  # the field's name since etcd 3.6
         }
         if self._begun:
             await self._line(_dumped({"error": line}) + "\n")
@@ -418,7 +430,10 @@ def _dumped(fields: Mapping[str, Any]) -> str:
 
 
 def _call_of(request: WebRequest) -> Call:
-    """Return what the headers say of the call; raise Refused for a timeout that is none."""
+    """Build a call's metadata and timeout from the HTTP headers.
+
+    Raises Refused for an invalid timeout.
+    """
     headers = request.headers
     metadata: dict[str, str | bytes] = {GATEWAY_MARK: headers.get("accept", "*/*")}
     for name, value in headers.items():

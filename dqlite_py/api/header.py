@@ -1,4 +1,4 @@
-"""Fills the response header fields that only this member knows."""
+"""The response header fields that identify the responding member."""
 
 from __future__ import annotations
 
@@ -8,26 +8,34 @@ from typing import Any, TypeVar
 from dqlite_py.loop.answers import Answer
 from dqlite_py.replica.contract import ReplicaPort
 
-R = TypeVar("R", bound=Any)  # a response, which has a header
+R = TypeVar("R", bound=Any)  # a response message with a header
 
 
 class HeaderFiller:
-    """Adds cluster id, member id and Raft term to headers; the services set the revision."""
+    """Adds the cluster id, member id and Raft term to response headers.
+
+    The services set the revision.
+    """
 
     def __init__(self, replica: ReplicaPort) -> None:
         self._replica = replica
         self._ids: tuple[int, int] | None = None
-        self._step = self.fill  # made once: every answer needs it
+        self._step = self.fill  # bound once, because every response needs it
 
     def filled(self, work: Awaitable[R]) -> Awaitable[R]:
-        """Return the response that ``work`` brings, its header filled; an Answer stays one."""
+        """Fill the header of the response that ``work`` produces.
+
+        If ``work`` is a Promise, so is the result.
+        """
         return work.then(self._step) if isinstance(work, Answer) else self._fill_later(work)
 
     async def _fill_later(self, work: Awaitable[R]) -> R:
         return self.fill(await work)
 
     def fill(self, response: R) -> R:
-        """Set the ids of this answering member and the current term; keep the revision."""
+        """Set this member's cluster id, member id and current term in a response's header, and
+        return the response.
+        """
         header = response.header
         ids = self._ids
         if ids is None:  # they never change

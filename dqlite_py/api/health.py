@@ -1,4 +1,4 @@
-"""grpc.health.v1.Health: this process serves, as one whole."""
+"""Routes of grpc.health.v1.Health, which reports one status for the whole process."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""Protobuf messages as JSON text and back, as etcd's gateway has them.
+"""Conversion between protobuf messages and JSON, compatible with etcd's gateway.
 
-What is sent follows protobuf's JSON mapping with the fields' original names: bytes are base64,
-64-bit integers are text, enums are names, what is unset or zero is left out, and there is no space
+Output follows protobuf's JSON mapping with the original field names: bytes are base64, 64-bit
+integers are strings, enums are names, and unset or zero fields are omitted. There is no whitespace
 between tokens, because scripts cut values out of the text.
 
-What is received is read by this module and not by protobuf's own ``json_format``, which takes
-base64 with foreign characters in it, ``1_000`` for a number, and when it may ignore unknown fields
-also ignores unknown enum names: a request would be carried out with another meaning than its text.
+Input is parsed here and not by protobuf's ``json_format``, which is too lenient. It accepts invalid
+characters in base64 and ``1_000`` as a number, and when told to ignore unknown fields it also
+ignores unknown enum names. A request could then run with a meaning that differs from its text.
 """
 
 from __future__ import annotations
@@ -27,11 +27,12 @@ from dqlite_py.errors import MalformedJson
 
 M = TypeVar("M", bound=Message)
 
-MOST_NESTING = 50  # messages within messages; protobuf itself reads at most 100
-MOST_DIGITS = 20  # of a 64-bit integer, with its sign
+MOST_NESTING = 50  # protobuf's own limit is 100
+MOST_DIGITS = 20  # including the sign
 URL_SAFE = str.maketrans("-_", "+/")
 
-# All that matters for finding an object's end: inside text only its end and escapes do.
+# The only bytes that matter for finding the end of an object. Inside a string, these are the
+# closing quote and escapes.
 _MARKS = re.compile(rb'[{}\[\]"]')
 _IN_TEXT = re.compile(rb'["\\]')
 _NUMBER = re.compile(r"-?[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?")
@@ -40,19 +41,19 @@ _NO_SPACE = re.compile(rb"[^ \t\r\n]")
 
 def to_json(message: Message) -> str:
     """Return a message as compact JSON."""
-    from google.protobuf import json_format  # only here: most servers are asked by gRPC alone
+    from google.protobuf import json_format  # imported late: most servers get only gRPC
 
     fields = json_format.MessageToDict(message, preserving_proto_field_name=True)
     return json.dumps(fields, separators=(",", ":"), ensure_ascii=False)
 
 
 def from_json(text: str, message_type: type[M]) -> M:
-    """Return the message that the first JSON value in ``text`` stands for.
+    """Parse the first JSON value in ``text`` as a message. Raises MalformedJson.
 
-    Fields are found by their original or lowerCamelCase name, unknown ones are ignored, ``null``
-    is an unset field; bytes may be standard or URL-safe base64, with or without padding; enums and
-    integers may be numbers or text. No text at all, or ``null``, is the empty message, and what
-    follows the value is not looked at (etcd behaviour). Raises MalformedJson.
+    Fields are matched by their original or lowerCamelCase name. Unknown fields are ignored, and
+    ``null`` leaves a field unset. Bytes may be standard or URL-safe base64, with or without
+    padding. Enums and integers may be numbers or strings. As in etcd, empty input or ``null`` gives
+    the empty message, and any text after the first value is ignored.
     """
     message = message_type()
     text = text.lstrip()
@@ -72,7 +73,9 @@ def _no_constant(name: str) -> Any:
 
 
 class _Object(dict[str, Any]):
-    """An object, which knows what names it has twice: Python's parser keeps the last value."""
+    """A JSON object that records its duplicate keys, which Python's parser would silently
+    overwrite.
+    """
 
     def __init__(self, pairs: list[tuple[str, Any]]) -> None:
         super().__init__(pairs)
@@ -87,7 +90,7 @@ _DECODER = json.JSONDecoder(parse_constant=_no_constant, object_pairs_hook=_Obje
 
 @cache
 def _fields(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
-    """Return the fields by every name that they may have in JSON."""
+    """Return a message type's fields, keyed by both their original and their lowerCamelCase names."""
     by_name = {field.json_name: field for field in descriptor.fields}
     return by_name | {field.name: field for field in descriptor.fields}
 
@@ -107,7 +110,7 @@ def _fill(message: Message, value: Any, depth: int) -> None:
             raise ValueError(f"{name} is given twice")
         if part is None:
             continue
-        # Of a oneof too there is one member only: the last would win by the order in the text.
+        # Two members of a oneof are rejected too; otherwise their order in the text would decide.
         alone = field.containing_oneof.full_name if field.containing_oneof else field.full_name
         if alone in seen:
             raise ValueError(f"{alone} is given twice")
@@ -164,13 +167,13 @@ def _truth(_field: FieldDescriptor, part: Any) -> bool:
 
 
 def _integer(_field: FieldDescriptor, part: Any) -> int:
-    # The range is protobuf's to check.
+    # protobuf checks the range.
     if isinstance(part, int) and not isinstance(part, bool):
         return part
     if isinstance(part, float) and part.is_integer() and abs(part) < 2**53:
         return int(part)
     if isinstance(part, str) and len(part) <= MOST_DIGITS and _NUMBER.fullmatch(part):
-        from decimal import Decimal  # only here: a third of a megabyte
+        from decimal import Decimal  # imported late: it takes 0.3 MB of memory
 
         number = Decimal(part)
         if -(1 << 63) <= number < 1 << 64 and number == number.to_integral_value():
@@ -210,23 +213,23 @@ def _shown(part: Any) -> str:
 
 
 class ObjectSplitter:
-    """Looks at each byte once, however the stream is cut into pieces.
+    """Splits a byte stream into top-level JSON objects, scanning each byte only once.
 
-    It only finds where objects end; whether they are JSON is for the parser to say.
+    The splitter only finds where each object ends. It does not check that the object is valid JSON.
     """
 
     def __init__(self, most_bytes: int) -> None:
         self._most_bytes = most_bytes
         self._buffer = bytearray()
-        self._at = 0  # up to here the buffer has been looked at
+        self._at = 0  # the buffer has been scanned up to here
         self._depth = 0
         self._in_text = False
 
     def feed(self, data: bytes) -> Iterator[str]:
-        """Yield the objects that ``data`` completes.
+        """Append ``data`` and yield the text of each object that is now complete.
 
-        Raises MalformedJson for what is not between braces, is not UTF-8, or has more than
-        ``most_bytes``.
+        Raises MalformedJson for input that is outside braces or not UTF-8, and for an object longer
+        than ``max_bytes``.
         """
         self._buffer += data
         while (end := self._end()) is not None:
@@ -241,11 +244,11 @@ class ObjectSplitter:
 
     @property
     def held_bytes(self) -> int:
-        """What is kept of the object that has begun."""
+        """The size of the incomplete object in the buffer."""
         return len(self._buffer)
 
     def drop(self) -> None:
-        """Forget what is kept; the stream can not go on."""
+        """Free the buffer. The stream cannot continue afterwards."""
         self._buffer = bytearray()
 
     def finish(self) -> None:
@@ -264,7 +267,7 @@ class ObjectSplitter:
                 return None
             mark = found.group()
             if mark == b"\\":
-                if found.end() == len(self._buffer):  # what it escapes is still to come
+                if found.end() == len(self._buffer):  # the escaped byte has not arrived yet
                     self._at = found.start()
                     return None
                 self._at = found.end() + 1
@@ -280,7 +283,7 @@ class ObjectSplitter:
                     return self._at
 
     def _begin(self) -> bool:
-        """Drop the space before an object; return whether one begins."""
+        """Discard leading whitespace, and return whether an object starts in the buffer."""
         first = _NO_SPACE.search(self._buffer)
         if first is None:
             self._buffer.clear()
@@ -295,7 +298,7 @@ class ObjectSplitter:
 
 
 def utf8(data: bytes) -> str:
-    """Return the text; raise MalformedJson if it is not UTF-8."""
+    """Decode ``data``; raise MalformedJson if it is not UTF-8."""
     try:
         return data.decode()
     except UnicodeDecodeError:

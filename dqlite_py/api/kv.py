@@ -1,4 +1,4 @@
-"""etcdserverpb.KV: keys, transactions, compaction."""
+"""Routes of etcdserverpb.KV: reads, writes, transactions and compaction."""
 
 from __future__ import annotations
 
@@ -14,24 +14,29 @@ from dqlite_py.loop.answers import Answer
 from dqlite_py.pb import rpc_pb2 as rpc
 
 Encoded = rpc.RangeResponse | InPieces | Flowing
-AT_ONCE_BYTES = 16_000  # of an answer, which must fit a frame; a larger one would be read twice
+# A fast path response must fit in one frame. A larger one would have to be read twice.
+AT_ONCE_BYTES = 16_000
 
 
 class KeyValueService(Protocol):
-    """What the key-value store offers; each answer's header carries the revision only.
+    """The key-value operations behind the KV routes.
 
-    Everything is refused that ``caller`` may not do.
+    Each method checks the permissions of ``caller``, and sets only the revision in the response
+    header.
     """
 
     def range(
         self, request: rpc.RangeRequest, caller: Caller | None
     ) -> Awaitable[rpc.RangeResponse]:
-        """Read an interval of keys."""
+        """Read a range of keys."""
 
     async def interval(
         self, request: rpc.RangeRequest, caller: Caller | None, *, flowing: bool
     ) -> rpc.RangeResponse | EncodedRange:
-        """Read an interval of keys; a large answer comes encoded, part by part if ``flowing``."""
+        """Read a range of keys.
+
+        A large result is returned encoded, and in chunks if the caller accepts streaming.
+        """
 
     async def range_stream(
         self,
@@ -39,7 +44,7 @@ class KeyValueService(Protocol):
         caller: Caller | None,
         tell: Callable[[EncodedRange], Awaitable[None]],
     ) -> None:
-        """Read an interval of keys piece by piece."""
+        """Read a range of keys, passing the result to a callback in chunks."""
 
     def put(self, request: rpc.PutRequest, caller: Caller | None) -> Awaitable[rpc.PutResponse]:
         """Set one key."""
@@ -47,19 +52,19 @@ class KeyValueService(Protocol):
     def delete_range(
         self, request: rpc.DeleteRangeRequest, caller: Caller | None
     ) -> Awaitable[rpc.DeleteRangeResponse]:
-        """Delete an interval of keys."""
+        """Delete a range of keys."""
 
     def txn(self, request: rpc.TxnRequest, caller: Caller | None) -> Awaitable[rpc.TxnResponse]:
-        """Compare, then run one of two lists of operations, atomically."""
+        """Evaluate the comparisons, then atomically run the success or the failure operations."""
 
     async def compact(
         self, request: rpc.CompactionRequest, caller: Caller | None
     ) -> rpc.CompactionResponse:
-        """Give up history below a revision."""
+        """Discard the history before a revision."""
 
 
 def routes(service: KeyValueService, headers: HeaderFiller) -> list[Route]:
-    """Return the routes of the KV service; errors are those of ``service``."""
+    """Return the routes of the KV service. The handlers raise the errors of ``service``."""
 
     def put(request: rpc.PutRequest, call: Call) -> Awaitable[rpc.PutResponse]:
         return headers.filled(service.put(request, call.caller))
@@ -98,7 +103,7 @@ def _range(path: str, service: KeyValueService, headers: HeaderFiller) -> Route:
         return headers.filled(service.range(request, call.caller))
 
     def one_key(message: bytes, _call: Call) -> bytes | Awaitable[rpc.RangeResponse] | None:
-        """Read one key, at once if that can be; anybody may."""
+        """Fast path for a Range of one key while authentication is off; synchronous if possible."""
         request = rpc.RangeRequest.FromString(message)
         if request.range_end:
             return None
@@ -117,7 +122,7 @@ def _range(path: str, service: KeyValueService, headers: HeaderFiller) -> Route:
 def _range_stream(path: str, service: KeyValueService, headers: HeaderFiller) -> Route:
     async def range_stream(request: rpc.RangeRequest, send: Send, call: Call) -> None:
         async def tell(piece: EncodedRange) -> None:
-            if piece.has_header:  # the last
+            if piece.has_header:  # the last chunk
                 headers.fill(piece)
             await send(piece.streamed())
 

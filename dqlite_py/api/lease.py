@@ -1,4 +1,4 @@
-"""etcdserverpb.Lease: grants, renewals, and what is left of a lease."""
+"""Routes of etcdserverpb.Lease: granting, renewing, revoking and listing leases."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ from dqlite_py.auth.state import Caller
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import rpc_pb2 as rpc
 
-# Of one stream: as many as HTTP/2 lets a client send ahead.
+# Per stream; about as many requests as HTTP/2 flow control lets a client send ahead.
 RENEWALS_UNDER_WAY = 4096
-JUDGED_UNDER_WAY = 256  # of these, while there are users
-MOST_AT_ONCE = 256  # answers
+JUDGED_UNDER_WAY = 256  # the lower limit while authentication is on
+MOST_AT_ONCE = 256
 Renewed = rpc.LeaseKeepAliveResponse | DqliteError
 
 
 class LeaseService(Protocol):
-    """What the lease layer offers; each answer's header carries the revision only.
+    """The lease operations behind the Lease routes.
 
-    Everything is refused that ``caller`` may not do.
+    Each method checks the permissions of ``caller``, and sets only the revision in the response
+    header.
     """
 
     async def grant(
@@ -34,39 +35,43 @@ class LeaseService(Protocol):
     async def revoke(
         self, request: rpc.LeaseRevokeRequest, caller: Caller | None
     ) -> rpc.LeaseRevokeResponse:
-        """End a lease and delete its keys."""
+        """Revoke a lease and delete its keys."""
 
     async def keep_alive(
         self, request: rpc.LeaseKeepAliveRequest, caller: Caller | None
     ) -> rpc.LeaseKeepAliveResponse:
-        """Renew a lease; TTL 0 in the answer means that it is gone."""
+        """Renew a lease. A TTL of 0 in the response means that the lease no longer exists."""
 
     def renewal(self, lease: int) -> tuple[int, asyncio.Future[int]] | None:
-        """Renew a lease of anybody: the header's revision, and the TTL that will follow.
+        """Start a renewal without a permission check; return the header's revision and a future for
+        the TTL.
 
-        The future is shared, and must not be cancelled. None while there are users.
+        The future is shared and must not be cancelled. Returns None while authentication is on.
         """
 
     async def time_to_live(
         self, request: rpc.LeaseTimeToLiveRequest, caller: Caller | None
     ) -> rpc.LeaseTimeToLiveResponse:
-        """Tell what is left of a lease; TTL -1 in the answer means that there is none."""
+        """Return a lease's remaining time.
+
+        A TTL of -1 in the response means that the lease does not exist.
+        """
 
     async def leases(
         self, request: rpc.LeaseLeasesRequest, caller: Caller | None
     ) -> rpc.LeaseLeasesResponse:
-        """List the leases as this member knows them."""
+        """List the leases in this member's applied state."""
 
 
 class _Turn(NamedTuple):
-    """A renewal whose answer comes after those of the requests before it."""
+    """A renewal in flight, whose response must be sent after those of earlier requests."""
 
     lease: int
     revision: int
     renewed: asyncio.Future[int] | asyncio.Task[Renewed]
 
     def response(self) -> rpc.LeaseKeepAliveResponse:
-        """Return the answer, if it is there; raise why there is none."""
+        """Return the response of the completed renewal, or raise its error."""
         found = self.renewed.result()
         if isinstance(found, DqliteError):
             raise found
@@ -77,7 +82,7 @@ class _Turn(NamedTuple):
 
 
 async def _answered(turns: asyncio.Queue[_Turn | None]) -> AsyncIterator[list[_Turn]]:
-    """Yield in order the turns whose answers are there, as many as there are at once."""
+    """Yield completed renewals in request order, batching those that are ready together."""
     ready: list[_Turn] = []
     while (turn := await turns.get()) is not None:
         if not turn.renewed.done():
@@ -93,12 +98,15 @@ async def _answered(turns: asyncio.Queue[_Turn | None]) -> AsyncIterator[list[_T
         yield ready
 
 
-# Runs what it is given with who makes a call.
+# Authenticates a call and runs a function with its caller; see ``AccessGate.run_as_caller``.
 AsCaller = Callable[[Call, Callable[[Caller | None], Awaitable[Any]]], Awaitable[Any]]
 
 
 def as_nobody(_call: Call, work: Callable[[Caller | None], Awaitable[Any]]) -> Awaitable[Any]:
-    """Stand for ``Gate.as_caller`` where there are no users."""
+    """Run ``work`` with no caller.
+
+    This replaces ``AccessGate.run_as_caller`` where there is no authentication.
+    """
     return work(None)
 
 
@@ -117,10 +125,10 @@ class _LeaseCalls:
     async def keep_alive(
         self, requests: AsyncIterator[rpc.LeaseKeepAliveRequest], send: Send, call: Call
     ) -> None:
-        """Answer each request, in order (etcd behaviour).
+        """Respond to each renewal request, in order (etcd behaviour).
 
-        A client renews all its leases on one stream. So renewals run side by side, and those that
-        wait for the leader share its rounds.
+        A client renews all its leases on one stream. Renewals therefore run concurrently, and those
+        that wait for the leader share round trips.
         """
         turns: asyncio.Queue[_Turn | None] = asyncio.Queue(RENEWALS_UNDER_WAY)
         judged = asyncio.Semaphore(JUDGED_UNDER_WAY)
@@ -131,7 +139,7 @@ class _LeaseCalls:
                     call, partial(self._service.keep_alive, request)
                 )
             except DqliteError as failure:
-                return failure  # told in its turn: those before it are answered first
+                return failure  # raised later, after the responses to earlier requests
             finally:
                 judged.release()
             return renewed
@@ -176,9 +184,9 @@ class _LeaseCalls:
 def routes(
     service: LeaseService, headers: HeaderFiller, as_caller: AsCaller = as_nobody
 ) -> list[Route]:
-    """Return the routes of the Lease service; errors are those of ``service``.
+    """Return the routes of the Lease service. The handlers raise the errors of ``service``.
 
-    ``as_caller`` finds out who renews a lease, each time: a stream may outlive a token.
+    ``as_caller`` authenticates each renewal separately, because a stream may outlive its token.
     """
     calls = _LeaseCalls(service, headers, as_caller)
     path = "/etcdserverpb.Lease/"
@@ -188,7 +196,7 @@ def routes(
         route(
             path + "LeaseKeepAlive",
             calls.keep_alive,
-            Access.ANYBODY,  # each renewal is judged, and refused on the stream
+            Access.ANYBODY,  # each renewal is authorized separately
         ),
         route(path + "LeaseTimeToLive", calls.time_to_live, Access.JUDGED),
         route(path + "LeaseLeases", calls.leases, Access.JUDGED),

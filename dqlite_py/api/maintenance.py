@@ -1,4 +1,6 @@
-"""etcdserverpb.Maintenance: status, hashes, alarms, leadership, upkeep of the database."""
+"""Routes of etcdserverpb.Maintenance: status, hashes, alarms, leadership transfer, snapshots and
+defragmentation.
+"""
 
 from __future__ import annotations
 
@@ -24,30 +26,36 @@ SNAPSHOT_BLOB_BYTES = 32 * 1024  # etcd behaviour
 
 
 class MaintenanceService(Protocol):
-    """What the key-value store offers for its upkeep; headers carry the revision only."""
+    """The key-value store's hash and alarm operations.
+
+    They set only the revision in response headers.
+    """
 
     async def hash_kv(self, request: rpc.HashKVRequest) -> rpc.HashKVResponse:
-        """Hash the history up to a revision, comparable between members and with etcd."""
+        """Hash the key history up to a revision.
+
+        The result is comparable between members and with etcd.
+        """
 
     async def alarm(self, request: rpc.AlarmRequest, caller: Caller | None) -> rpc.AlarmResponse:
         """List, raise or clear alarms."""
 
 
 class UpkeepService(Protocol):
-    """What concerns the database as a whole; headers carry the revision only."""
+    """Maintenance operations on the whole database. They set only the revision in response headers."""
 
     @property
     def downgrade_target(self) -> str:
-        """The version that members are to go back to, empty when there is none."""
+        """The version that the cluster is being downgraded to, or an empty string."""
 
     async def hash(self) -> rpc.HashResponse:
-        """Checksum everything this member holds, comparable between members."""
+        """Hash all of this member's key-value data. The result is comparable between members."""
 
     async def defragment(self) -> None:
-        """Give free pages back to the file system."""
+        """Return the database's free pages to the file system."""
 
     async def downgrade(self, request: rpc.DowngradeRequest) -> rpc.DowngradeResponse:
-        """Judge, begin or cancel a downgrade."""
+        """Validate, enable or cancel a downgrade."""
 
 
 WITNESS_LACKS: Final = (
@@ -62,7 +70,7 @@ WITNESS_SAYS: Final = {True: (), False: (WITNESS_LACKS,), None: (WITNESS_UNSURE,
 
 
 class Committed(Protocol):
-    """The store's committed state as this member knows it."""
+    """The committed state of the key-value store, as far as this member has applied it."""
 
     @property
     def revision(self) -> int:
@@ -70,7 +78,7 @@ class Committed(Protocol):
 
     @property
     def alarms(self) -> Collection[tuple[int, int]]:
-        """The raised alarms: (member id, alarm type)."""
+        """The active alarms, as (member id, alarm type)."""
 
 
 class _MaintenanceCalls:
@@ -122,7 +130,7 @@ class _MaintenanceCalls:
         self, request: rpc.MoveLeaderRequest, _call: Call
     ) -> rpc.MoveLeaderResponse:
         self._require_leader()
-        if request.targetID == 0:  # which would mean "whoever is fit" to the replica
+        if request.targetID == 0:  # to the replica, 0 would mean "any suitable member"
             raise BadLeaderTransferee
         try:
             # A deposed leader would accept itself as the target, and would not know new members.
@@ -150,9 +158,10 @@ class _MaintenanceCalls:
         return self._headers.fill(await self._upkeep.downgrade(request))
 
     async def snapshot(self, _request: rpc.SnapshotRequest, send: Send, _call: Call) -> None:
-        """Send the database's file in pieces, then its SHA-256 as a piece of its own (etcd 3.6).
+        """Stream the keyspace's database file in chunks, then its SHA-256 as a last chunk (etcd
+        3.6).
 
-        Raises NotRead when the client takes no piece for a minute.
+        Raises NotRead if the client reads no chunk for a minute.
         """
         copy = await self._replica.copy_primary()
         try:
@@ -180,9 +189,10 @@ def routes(
     *,
     quota_bytes: int,
 ) -> list[Route]:
-    """Return the routes of the Maintenance service; ``quota_bytes`` is shown in Status.
+    """Return the routes of the Maintenance service. Status reports ``quota_bytes``.
 
-    MoveLeader raises NotLeader unless this member leads, TransferTimeout when nobody took over.
+    MoveLeader raises NotLeader unless this member is the leader, and TransferTimeout if the target
+    does not take over in time.
     """
     calls = _MaintenanceCalls(service, upkeep, committed, replica, headers, quota_bytes)
     path = "/etcdserverpb.Maintenance/"
@@ -203,10 +213,12 @@ def _problems(leader_id: int, alarms: Collection[tuple[int, int]]) -> list[str]:
     for member_id, alarm in sorted(alarms):
         name = rpc.AlarmType.Name(rpc.AlarmType.ValueType(alarm))
         member = f"memberID:{member_id} " if member_id else ""
-        problems.append(f"{member}alarm:{name} ")  # etcd behaviour: a blank ends it
+        problems.append(f"{member}alarm:{name} ")  # etcd's text ends with a space too
     return problems
 
 
 def _alarm_access(request: rpc.AlarmRequest) -> Access:
-    """Alarms may be looked at by any user, raised and cleared by root (etcd behaviour)."""
+    """Return the access level of an Alarm request: any user may list, only root may change (as in
+    etcd).
+    """
     return Access.USER if request.action == rpc.AlarmRequest.GET else Access.ROOT

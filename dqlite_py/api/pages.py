@@ -1,6 +1,6 @@
-"""The pages /health, /livez, /readyz, /version and /metrics, as etcd's tools expect them.
+"""The HTTP pages /health, /livez, /readyz, /version and /metrics, compatible with etcd's.
 
-Beside them /cacerts, for servers that join.
+/cacerts is served here too, for servers that join.
 """
 
 from __future__ import annotations
@@ -23,24 +23,30 @@ from dqlite_py.version import CLUSTER_VERSION, SERVER_VERSION, STORAGE_VERSION
 CHECK_TIMEOUT_S = 5.0
 PEM = "application/x-pem-file"
 
-Check = Callable[[], Awaitable[str]]  # "" when all is well, otherwise what is wrong
+Check = Callable[[], Awaitable[str]]  # returns the problem, or "" if healthy
 
 
 class CheckCounts:
-    """What the checks of /livez and /readyz found; keys begin with ("livez" or "readyz", name)."""
+    """Results of the /livez and /readyz checks.
+
+    Each key starts with ("livez" or "readyz", check name).
+    """
 
     def __init__(self) -> None:
-        self.last: dict[tuple[str, ...], int] = {}  # 1: well, 0: not
-        self.total: Counter[tuple[str, ...]] = Counter()  # by "success" or "error" as well
+        self.last: dict[tuple[str, ...], int] = {}  # 1 if healthy, else 0
+        self.total: Counter[tuple[str, ...]] = Counter()  # the key ends with "success" or "error"
 
     def note(self, kind: str, name: str, problem: str) -> None:
-        """Take the outcome of one check."""
+        """Record the result of one health check; ``problem`` is empty if the check passed."""
         self.last[kind, name] = int(not problem)
         self.total[kind, name, "error" if problem else "success"] += 1
 
 
 class Pages:
-    """Health as this member sees it. No page raises; bad health is a 503 with the reason."""
+    """Serves this member's health, version and metrics pages.
+
+    A failed check gives a 503 with the reason.
+    """
 
     def __init__(
         self,
@@ -56,12 +62,15 @@ class Pages:
         self._exposition = exposition
         self._metrics_type = metrics_type
         self._authority = authority
-        self.healthy = 0  # answers of /health that all is well, since the start
+        self.healthy = 0  # successful responses of /health since the start
         self.unhealthy = 0
         self.checks = CheckCounts()
 
     def table(self) -> dict[str, Page]:
-        """Return the pages by path; every check of /livez and /readyz also has its own."""
+        """Return the page handlers by URL path.
+
+        Each check of /livez and /readyz also has its own path.
+        """
         local = {"serializable_read": self._local_read}
         cluster: dict[str, Check] = {
             "data_corruption": self._no_corruption,
@@ -89,7 +98,7 @@ class Pages:
             self.unhealthy += 1
         else:
             self.healthy += 1
-        # etcd's shape: the truth as text.
+        # As in etcd, the boolean is a string.
         body = {"health": "false" if reason else "true", "reason": reason}
         text = json.dumps(body, separators=(",", ":")).encode()
         return Answer(text, 503 if reason else 200, JSON)
@@ -103,7 +112,10 @@ class Pages:
         return Answer(json.dumps(versions, separators=(",", ":")).encode(), 200, JSON)
 
     async def _cacerts(self, _query: Query) -> Answer:
-        """Who vouches for this port's certificate: joiners compare it with their token (k3s)."""
+        """Serve the CA bundle of this port's certificate.
+
+        Joiners verify it against their token, as in k3s.
+        """
         bundle = self._authority()
         if not bundle:
             return refusal(404, "404 page not found")
@@ -150,11 +162,13 @@ async def _problem(attempt: Awaitable[None]) -> str:
 
 
 def _checked(root: str, checks: Mapping[str, Check], counts: CheckCounts) -> dict[str, Page]:
-    """Return a page for all of ``checks`` but the excluded, and one for each."""
+    """Return a page at ``root`` that runs all ``checks`` not excluded by the query, and a page for
+    each check.
+    """
 
     async def all_of(query: Query) -> Answer:
-        excluded = {*query.get("exclude", ())}  # names that do not exist exclude nothing
-        if "noleader" in query:  # as clients of rqlite ask whether this server runs
+        excluded = {*query.get("exclude", ())}  # unknown names are ignored
+        if "noleader" in query:  # rqlite's option for "is this server running?"
             excluded.add("linearizable_read")
         wanted = {name: checks[name] for name in checks if name not in excluded}
         if "timeout" not in query:
@@ -179,7 +193,9 @@ def _checked(root: str, checks: Mapping[str, Check], counts: CheckCounts) -> dic
 async def _run(
     checks: Mapping[str, Check], query: Query, note: Callable[[str, str], None]
 ) -> Answer:
-    """Run the checks; a failure shows the outcome of each (etcd 3.5.11 and later)."""
+    """Run the checks. If any fails, the response lists the result of each (as in etcd 3.5.11 and
+    later).
+    """
     lines, failed = [], False
     for name, check in checks.items():
         problem = await check()

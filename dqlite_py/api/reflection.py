@@ -1,7 +1,8 @@
-"""grpc.reflection.v1 and v1alpha: what this server can be asked, for tools such as grpcurl.
+"""gRPC server reflection (v1 and v1alpha), for tools such as grpcurl.
 
-etcd has no reflection; the descriptors say nothing that is not public. Their files have names of
-our own, packages, services and messages have etcd's, which are what is on the wire.
+etcd has no reflection, but the descriptors contain only public information. The descriptor files
+have this project's names. Packages, services and messages have etcd's names, because those appear
+on the wire.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ VERSIONS: dict[str, ModuleType] = {"v1": reflection_v1_pb2, "v1alpha": reflectio
 
 
 def routes(paths: Iterable[str]) -> list[Route]:
-    """Return the routes of both versions; they tell of the methods ``paths`` and of themselves.
+    """Return the reflection routes of both versions, which describe the methods in ``paths`` and
+    themselves.
 
-    What is not known is answered with an error in the stream, which goes on.
+    A request for an unknown symbol gets an error response, and the stream continues.
     """
     own = [METHOD.format(version) for version in VERSIONS]
     services = sorted({path.split("/")[1] for path in (*paths, *own)})
@@ -36,7 +38,7 @@ def routes(paths: Iterable[str]) -> list[Route]:
 
 def _handler(pb: Any, services: list[str]) -> Callable[..., Any]:
     async def reflect(requests: AsyncIterator[Any], send: Send, _call: Call) -> None:
-        sent: set[str] = set()  # a stream is told each file once
+        sent: set[str] = set()  # each dependency is sent once per stream
         async for request in requests:
             response = pb.ServerReflectionResponse(
                 valid_host=request.host, original_request=request
@@ -52,7 +54,9 @@ def _handler(pb: Any, services: list[str]) -> Callable[..., Any]:
 
 
 def _answer(request: Any, response: Any, services: list[str], sent: set[str]) -> None:
-    """Fill in what was asked; raise KeyError for what is not there."""
+    """Fill in the response to one reflection request; raise KeyError if the file or symbol is
+    unknown.
+    """
     pool = descriptor_pool.Default()
     match request.WhichOneof("message_request"):
         case "list_services":
@@ -75,11 +79,11 @@ def _answer(request: Any, response: Any, services: list[str], sent: set[str]) ->
 
 
 def _file_of(pool: Any, symbol: str) -> FileDescriptor:
-    """Return the file of a message, field, enum, service or method."""
+    """Return the descriptor of the file that defines a message, field, enum, service or method."""
     service, _, method = symbol.rpartition(".")
     try:
         found: FileDescriptor = pool.FindFileContainingSymbol(symbol)
-    except KeyError:  # the pool knows no methods
+    except KeyError:  # the pool does not index methods
         described = pool.FindServiceByName(service)
         if method not in described.methods_by_name:
             raise
@@ -88,7 +92,9 @@ def _file_of(pool: Any, symbol: str) -> FileDescriptor:
 
 
 def _tell(file: FileDescriptor, response: Any, sent: set[str]) -> None:
-    """Add a file, and after it what it imports unless the stream has been told."""
+    """Add a file descriptor to the response, followed by its imports that the stream has not
+    received yet.
+    """
     files: dict[str, FileDescriptor] = {}
 
     def collect(one: FileDescriptor) -> None:

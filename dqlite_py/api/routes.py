@@ -1,7 +1,7 @@
-"""The table of calls that clients may make: path, message types, stream kind, handler, callers.
+"""The route table: each gRPC method's path, message types, stream kind, handler and access level.
 
-Handlers are coroutines over protobuf messages. They know nothing of the server under them, so the
-server can be replaced without touching them.
+Handlers are coroutines that take and return protobuf messages. They do not depend on the transport,
+so gRPC, the JSON gateway and SQL over HTTP all share them.
 """
 
 from __future__ import annotations
@@ -39,23 +39,24 @@ STALL_TIMEOUT_S: Final = 60.0  # how long a client may leave a message of a stre
 
 
 class AsCaller(Protocol):
-    """See ``gate.Gate.as_caller``."""
+    """The signature of ``gate.AccessGate.run_as_caller``."""
 
     async def __call__(self, call: Call, work: Callable[[Caller | None], Awaitable[Any]], /) -> Any:
         """Run ``work`` as the authenticated caller; retry if users or roles changed meanwhile."""
 
 
 class Access(Enum):
-    """Who may make a call while authentication is on; see `gate.Gate`."""
+    """The access level that a route requires while authentication is on; see `gate.AccessGate`."""
 
     ANYBODY = "anybody, or the service finds out who calls and judges each message of a stream"
     JUDGED = "anybody who says who it is; the service judges the request"
     USER = "any user"
     USER_HERE = "any user, by what this member knows without asking the others"
     ROOT = "users with the role root"
-    # It concerns this member alone, and is needed most when there is no quorum.
+    # For calls that concern only this member, and that are needed most when there is no quorum.
     ROOT_HERE = "users with the role root, by what this member knows"
-    # The leader carries it out without judging who asked: whether users are on is asked for too.
+    # For calls that the leader executes without checking the caller again. The gate therefore also
+    # confirms with the cluster whether authentication is on.
     ROOT_UNJUDGED = "users with the role root, whom nobody judges later"
 
 
@@ -64,18 +65,20 @@ def _never(_request: Any) -> bool:
 
 
 def always(_request: Any) -> bool:
-    """Say that a learner serves a call, whatever is asked."""
+    """Return True for any request; pass this as ``allowed_on_learner`` if a learner may always
+    serve the call.
+    """
     return True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Route(Method):
-    """A method, who may call it, and the messages that JSON is made of and read as."""
+    """A gRPC method with its access level, and with the message types that the JSON gateway needs."""
 
     request_type: type[Message]
     response_type: type[Message]
-    access: Access | Callable[[Any], Access]  # a function if it depends on the request
-    # Whether a learner serves this call; asked with the request, with None for streams.
+    access: Access | Callable[[Any], Access]  # a function if the level depends on the request
+    # Returns whether a learner serves this call. It is given the request, or None for a stream.
     learner_serves: Callable[[Any], bool]
 
 
@@ -87,9 +90,9 @@ def route(
     learner_serves: Callable[[Any], bool] = _never,
     at_once: AtOnce | None = None,
 ) -> Route:
-    """Return the route of a method, whose messages and kind are those that ``proto/`` says.
+    """Build the route for a gRPC path, taking the message types and stream kind from ``proto/``.
 
-    ``handler`` has the signature that `Method` asks for.
+    ``handler`` must have the signature that `Method` describes.
     """
     service, _, name = path[1:].rpartition("/")
     described = Default().FindServiceByName(service).methods_by_name[name]

@@ -1,8 +1,10 @@
-"""SQL over HTTP, as rqlite's clients speak it: /db/execute, /db/query, /db/request and the rest.
+"""The request handler of SQL over HTTP: /db/execute, /db/query, /db/request and rqlite's other
+endpoints.
 
-All of it is made of calls of the route table, so rights, limits and figures are those of the same
-calls over gRPC. What SQLite says of a statement is part of the answer, with status 200; any other
-status says that nothing has happened, and some clients then ask the next server.
+Every endpoint is implemented with calls of the route table, so permissions, limits and metrics are
+those of the same calls over gRPC. A SQLite error for a statement is part of a response with status
+200. Any other status means that nothing was changed, and some clients then retry on the next
+server.
 """
 
 from __future__ import annotations
@@ -43,20 +45,20 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.access import require_read
 from dqlite_py.system.audit import Outcome
 
-KEYS_OFF: Final = "foreign_keys=off"  # for a dump, unless its URL says otherwise
+KEYS_OFF: Final = "foreign_keys=off"  # the default for a dump; its URL can override it
 MOVE_LEADER: Final = "POST /leader is not implemented: run `dqlite-py leader move`"
 
 
 class _Page(NamedTuple):
-    options: frozenset[str]  # the names that its URL may have
+    options: frozenset[str]  # the URL options that the endpoint accepts
     handle: Callable[[_Asked], Awaitable[None]]
 
 
 class _Body(NamedTuple):
-    """The strings of a request."""
+    """The parsed body of a request."""
 
     strings: Sequence[pb.Statement]
-    is_script: bool  # see ``rqlite_steps.is_script``
+    is_script: bool  # see ``script_parser.is_script``
 
 
 class SqlOverHttp:
@@ -93,7 +95,7 @@ class SqlOverHttp:
         assert self._pages.keys() == ALLOWED_METHODS.keys()
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Answer one request; see ``WebHandler``. Raises BodyUnusable."""
+        """Serve one HTTP request; see ``WebHandler``. Raises BodyUnusable."""
         answer = Answer(response)
         try:
             self._callers.refuse_foreign(request)
@@ -124,15 +126,15 @@ class SqlOverHttp:
 
         async def run(path: str, *arguments: Any) -> Any:
             nonlocal call
-            if timeout_s is not None:  # for all calls together
+            if timeout_s is not None:  # one deadline covers all calls of the request
                 call = replace(call, remaining_s=began_s + timeout_s - now_s())
             try:
                 return await self._calls.run(self._routes[path], call, *arguments)
-            except Refused as refused:  # users have changed, which this member did not know
+            except Refused as refused:  # log in again if users have changed since the cached login
                 old = isinstance(refused.__cause__, AuthOldRevision)
                 if not old or not self._callers.forget(request):
                     raise
-                if self._routes[path].kind is Kind.BIDI:  # its requests cannot be read again
+                if self._routes[path].kind is Kind.BIDI:  # a request stream cannot be replayed
                     raise
             call = await self._callers.call(request, call.remaining_s)
             return await self._calls.run(self._routes[path], call, *arguments)
@@ -170,7 +172,7 @@ class SqlOverHttp:
         await _confirm_leader(asked)
         is_atomic = asked.options.has("transaction")
         together = is_atomic and len(said) > 1
-        # Only in a script can an older leader be found out before it ignores qualify_columns.
+        # Only the script path detects an older leader, which would ignore qualify_columns.
         if not (is_script or (together and asked.options.has("qualify_columns"))):
             run = Statements.read_and_write_together if together else Statements.read_and_write
             await _answer(asked, run, said)
@@ -185,7 +187,8 @@ class SqlOverHttp:
                 raise Refused(Code.INVALID_ARGUMENT, "q is for GET: send the query in the body")
             said, is_script = await self._body(asked)
         elif asked.options.has("create"):
-            raise Refused(Code.INVALID_ARGUMENT, "a database is made by POST")  # not by a link
+            # So that following a link cannot.
+            raise Refused(Code.INVALID_ARGUMENT, "a database is made by POST")
         elif query := asked.options.said.get("q"):
             said = [pb.Statement(sql=query)]
             is_script = rqlite_steps.is_script(said)
@@ -247,7 +250,7 @@ class SqlOverHttp:
                     await load.run_dump(upload, self._most_message_bytes)
 
     async def _backup(self, asked: _Asked) -> None:
-        """Serve /db/backup. A dump outlasts the Backup call, so it needs its own grant."""
+        """Serve /db/backup. A dump outlasts the Backup call, so revocation is watched here as well."""
         book, caller = self._callers.users.book, await self._callers.caller(asked.call)
         require = partial(require_read, database=asked.options.database)
         async with self._scratch.for_request() as scratch, until_revoked(book, caller, require):
@@ -272,7 +275,9 @@ def _decompressed(body: bytes, max_bytes: int) -> bytes:
 
 
 class _Asked(NamedTuple):
-    """A request, and what makes calls of the table for who asks."""
+    """One HTTP request with its options, its response, and a function that calls routes as its
+    client.
+    """
 
     request: WebRequest
     options: Options
@@ -282,18 +287,18 @@ class _Asked(NamedTuple):
     call: Call
 
     def statements(self, results: Results) -> Statements:
-        """Return the runner of single statements."""
+        """Return a runner for this request's single statements, which writes to ``results``."""
         return Statements(self.run, self.options, results, self.aside)
 
     async def say(self, said: Any) -> None:
-        """Answer with one value."""
+        """Send one JSON value as the whole response."""
         text = writer(pretty=self.options.has("pretty")).text(said, 0)
         await self.answer.put(f"{text}\n".encode())
         await self.answer.end()
 
 
 async def _respond(asked: _Asked, count: int, run: Callable[[Results], Awaitable[None]]) -> None:
-    """Let ``run`` produce the results of ``count`` strings, and end the response."""
+    """Call ``run`` to write the results of ``count`` SQL strings, then end the response."""
     results = Results(asked.answer, asked.options)
     try:
         await run(results)
@@ -304,7 +309,7 @@ async def _respond(asked: _Asked, count: int, run: Callable[[Results], Awaitable
 
 
 async def _answer(asked: _Asked, run: RunSingles, said: Sequence[pb.Statement]) -> None:
-    """Respond to a request whose strings are single statements."""
+    """Respond to a request in which each SQL string is a single statement."""
     await _respond(asked, len(said), lambda results: run(asked.statements(results), said))
 
 
@@ -347,7 +352,9 @@ async def _confirm_leader(asked: _Asked) -> None:
 
 
 async def _redirected(asked: _Asked) -> bool:
-    """Send a client on to the leader, if it wants that rather than to be served here."""
+    """Redirect to the leader if the URL has `redirect` and this member is not the leader; return
+    whether it did.
+    """
     if not asked.options.has("redirect"):
         return False
     status = await asked.run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
@@ -372,7 +379,7 @@ async def _status(asked: _Asked) -> None:
 async def _nodes(asked: _Asked) -> None:
     found = await rqlite_cluster.nodes(asked.run)
     nodes = [one for one in found if one["voter"] or asked.options.has("nonvoters")]
-    is_list = asked.options.said.get("ver") == "2"  # before, it was an object
+    is_list = asked.options.said.get("ver") == "2"  # version 1 returns an object keyed by id
     await asked.say({"nodes": nodes} if is_list else {one["id"]: one for one in nodes})
 
 

@@ -1,4 +1,4 @@
-"""An answer of rqlite's shape on its way to a client: whole if it is short, in pieces otherwise."""
+"""HTTP responses in rqlite's format. Short ones are sent at once, and long ones in chunks."""
 
 from __future__ import annotations
 
@@ -21,58 +21,60 @@ from dqlite_py.pb import sql_pb2 as pb
 
 JSON_UTF8: Final = f"{JSON}; charset=utf-8"
 JSON_HEAD: Final = [("content-type", JSON_UTF8)]
-PIECE_BYTES: Final = 64 << 10  # a shorter answer is sent whole
-RESULTS_AT_ONCE: Final = 1000  # are written; others have the event loop between
+PIECE_BYTES: Final = 64 << 10  # a shorter response is sent in one write
+RESULTS_AT_ONCE: Final = 1000  # then the writer yields to the event loop
 NOT_RUN: Final = "this has not happened"
 UNKNOWN: Final = "nobody knows whether this has happened, look before you send it again"
 CHALLENGE: Final = ("www-authenticate", 'Basic realm="dqlite"')
 NO_VALUES: Final = (
     'the statement wants values, which stand behind it in a list of its own: [["SELECT ?", 1]]'
 )
-_NONE_GIVEN: Final = "but you didn't supply any!"  # says apsw
-_BYTE: Final = 0xFF  # of an extended code, which is SQLite's primary one
+_NONE_GIVEN: Final = "but you didn't supply any!"
+_BYTE: Final = 0xFF  # extracts SQLite's primary code from an extended code
 
 
 class Answer:
-    """Sends one answer."""
+    """Buffers one HTTP response, so that its status can still change until the first flush."""
 
     def __init__(self, response: WebResponse) -> None:
-        self.begun = False  # so that it is too late for another status
+        self.begun = False  # the status line has been sent
         self._response = response
         self._parts: list[bytes] = []
         self._held_bytes = 0
         self._content_type = JSON_UTF8
 
     def be_file(self, content_type: str) -> None:
-        """Send bytes that are no JSON."""
+        """Set the content type of a response that is not JSON."""
         self._content_type = content_type
 
     def hold(self, data: bytes) -> bool:
-        """Keep a piece of the answer; return whether it is time for `send`."""
+        """Append data to the buffer, and return whether the caller should now `flush`."""
         self._parts.append(data)
         self._held_bytes += len(data)
         return self._held_bytes > PIECE_BYTES
 
     async def put(self, data: bytes) -> None:
-        """Send a piece of the answer, now or with what follows."""
+        """Append data to the buffer, and flush if the buffer is full."""
         if self.hold(data):
             await self.send()
 
     async def send(self) -> None:
-        """Send the pieces so far, of an answer that goes on."""
+        """Send the buffered data of an unfinished response, starting it with status 200 if
+        necessary.
+        """
         if not self.begun:
             self.begun = True
             await self._response.start(200, [("content-type", self._content_type)])
         await self._flush()
 
     async def whole(self, body: bytes) -> None:
-        """Send an answer of which nothing is sent yet."""
+        """Send ``body`` as the complete JSON response. Nothing may have been sent before."""
         self.begun = True
         await self._response.start(200, JSON_HEAD, body_bytes=len(body))
         await self._response.write(body)
 
     async def end(self) -> None:
-        """Send what is left."""
+        """Finish the response by sending the remaining data."""
         if not self.begun:
             self.begun = True
             headers = [("content-type", self._content_type)]
@@ -85,7 +87,7 @@ class Answer:
         await self._response.write(data)
 
     async def fail(self, status: int, text: str, headers: Iterable[tuple[str, str]] = ()) -> None:
-        """Send an error in place of an answer."""
+        """Send a JSON error with the given status. The response must not have started."""
         assert not self.begun
         self.begun = True
         body = writer().text({"error": text}, 0).encode() + b"\n"
@@ -94,14 +96,16 @@ class Answer:
         await self._response.write(body)
 
     async def refuse(self, refused: Refused) -> None:
-        """Tell why nothing has happened; raise BodyUnusable if the answer has begun."""
+        """Send the HTTP error for a request that changed nothing; raise BodyUnusable if the
+        response has started.
+        """
         if self.begun:
-            raise BodyUnusable(HTTPStatus.SERVICE_UNAVAILABLE, refused.text)  # which cuts it off
+            raise BodyUnusable(HTTPStatus.SERVICE_UNAVAILABLE, refused.text)  # aborts the response
         cause = refused.__cause__
         text = plain(refused.text)
         status = HTTP_STATUS.get(refused.code, HTTPStatus.INTERNAL_SERVER_ERROR)
         if isinstance(cause, AuthRefusal) and not isinstance(cause, PermissionDenied):
-            status = HTTPStatus.UNAUTHORIZED  # whoever says nothing, or has said something wrong
+            status = HTTPStatus.UNAUTHORIZED  # credentials are missing or wrong
         if isinstance(cause, UserEmpty):
             text += ": send a name and a password, as by curl -u NAME:PASSWORD"
         if isinstance(cause, RequestTimeout):
@@ -116,17 +120,17 @@ def is_outcome_unknown(refused: Refused) -> bool:
 
 
 def plain(text: str) -> str:
-    """Return an error's text without the name of who says it over gRPC."""
+    """Remove the "etcdserver: " or "dqlite: " prefix of a gRPC error message."""
     return text.removeprefix("etcdserver: ").removeprefix("dqlite: ")
 
 
 class Results:
-    """Writes results into an answer, one for each statement."""
+    """Writes the JSON array of results into a response, one result for each SQL string."""
 
     def __init__(self, answer: Answer, options: Options) -> None:
-        self.writing = 0  # so many statements are under way that may write
+        self.writing = 0  # results that depend on the write in flight
         self.wrote = False
-        self.has_error = False  # SQLite has refused a statement
+        self.has_error = False  # SQLite has rejected a statement
         self._answer = answer
         self._options = options
         self._lists_blobs = options.has("blob_array")
@@ -141,7 +145,7 @@ class Results:
         self._version = max(self._version, version)
 
     async def add(self, fields: Mapping[str, Any]) -> None:
-        """Add a result that is known as a whole."""
+        """Add one complete result with the given JSON fields."""
         text = self._next() + self._writer.text(fields, RowsWriter.DEPTH)
         if self._answer.hold(text.encode()):
             await self._answer.send()
@@ -149,7 +153,7 @@ class Results:
             await asyncio.sleep(0)
 
     async def fail(self, error: pb.StatementError, fields: Mapping[str, Any] | None = None) -> None:
-        """Add what SQLite says of a statement that it has refused."""
+        """Add the result of a statement that SQLite rejected."""
         self.has_error = True
         described = told(error)
         if self._options.errors:
@@ -159,21 +163,24 @@ class Results:
     async def add_rows(
         self, columns: Iterable[pb.Column], rows: Sequence[Any], fields: Mapping[str, Any]
     ) -> None:
-        """Add a result with rows that are all here."""
+        """Add a result whose rows are all in memory."""
         writer = self.rows(columns)
         await self.put(self._next().encode() + writer.rows(rows) + writer.end(fields))
 
     async def begin_rows(self, columns: Iterable[pb.Column]) -> RowsWriter:
-        """Begin a result whose rows come; ``put`` takes what the writer makes of them."""
+        """Start a result whose rows are streamed.
+
+        Pass the output of the returned writer to ``write``.
+        """
         await self.put(self._next().encode())
         return self.rows(columns)
 
     def rows(self, columns: Iterable[pb.Column]) -> RowsWriter:
-        """Return what writes a result with rows."""
+        """Return an encoder for a result with these columns."""
         return RowsWriter(self._writer, columns, associative=self._options.has("associative"))
 
     async def put(self, text: bytes) -> None:
-        """Take a piece of the answer."""
+        """Write encoded JSON to the response, expanding long blobs if `blob_array` is set."""
         if not self._lists_blobs:
             await self._answer.put(text)
             return
@@ -182,11 +189,11 @@ class Results:
             await asyncio.sleep(0)
 
     def timed(self, began_s: float) -> dict[str, float]:
-        """Return the field that says how long a statement took, if it is asked for."""
+        """Return the "time" field for a statement, or no field unless the URL has `timings`."""
         return {"time": _since(began_s)} if self._has_times else {}
 
     async def end(self) -> None:
-        """End the answer."""
+        """Close the results array, add the request-level fields, and finish the response."""
         write = self._writer
         text = f"{write.line(1)}]" if self._count else self._head() + "]"
         fields = self.timed(self._began_s)
@@ -200,10 +207,11 @@ class Results:
         await self._answer.end()
 
     async def refuse(self, refused: Refused, count: int) -> None:
-        """End the answer with an error that is none of SQLite's, for the rest of ``count`` results.
+        """Finish the response after an error that is not SQLite's, reporting it for the rest of
+        ``count`` results.
 
-        Raises it if a status can tell of it: then nothing has happened, and some clients ask the
-        next server.
+        Re-raises ``refused`` if nothing has been written or sent, so that it becomes an HTTP error
+        status. Some clients then retry on the next server.
         """
         is_open = self.writing and is_outcome_unknown(refused)
         if not (is_open or self.wrote or self._answer.begun):
@@ -229,7 +237,7 @@ class Results:
 
 
 def told(error: pb.StatementError) -> dict[str, Any]:
-    """Return an error of SQLite as older and newer clients read it."""
+    """Return a SQLite error in both of rqlite's formats, "error" and "error_v2"."""
     codes = {"code": error.code & _BYTE, "extended_code": error.code}
     message = NO_VALUES if error.message.endswith(_NONE_GIVEN) else error.message
     return {"error": message, "error_v2": {"message": message, "sqlite": codes}}

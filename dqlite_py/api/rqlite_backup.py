@@ -28,7 +28,10 @@ _TABLES: Final = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view')
 
 
 async def send_backup(run: Run, options: Options, answer: Answer, scratch: Scratch) -> None:
-    """Send the backup that the options describe. An error after the first byte cuts it off."""
+    """Send the backup that the URL options describe.
+
+    An error after the first byte aborts the response.
+    """
     form = options.said.get("fmt", "").lower()
     tables = [name for one in options.said.get("tables", "").split(",") if (name := one.strip())]
     if tables and form != "sql":
@@ -58,7 +61,7 @@ async def download(run: Run, request: pb.BackupRequest, scratch: Scratch) -> str
 
 
 class _Output:
-    """The body of the response."""
+    """Writes the body of a backup response, with optional gzip compression and journal mode change."""
 
     def __init__(self, answer: Answer, scratch: Scratch, *, compress: bool, no_wal: bool) -> None:
         self._answer = answer
@@ -77,7 +80,9 @@ class _Output:
         await self._answer.put(data)
 
     async def write_all(self, read: Callable[[], bytes]) -> None:
-        """Send what a blocking function returns, until it returns nothing."""
+        """Call the blocking ``read`` in a worker thread and send its chunks, until it returns an
+        empty one.
+        """
         while data := await self._scratch.run(read):
             await self.write(data)
 

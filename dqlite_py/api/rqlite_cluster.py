@@ -1,4 +1,6 @@
-"""The cluster as rqlite's clients look at it, to find the leader and the other servers."""
+"""Cluster information in rqlite's format, from which its clients find the leader and the other
+servers.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ Node = Mapping[str, Any]
 
 
 async def nodes(run: Run) -> list[Node]:
-    """Return the members as rqlite describes nodes; ``reachable`` is what the asked one sees."""
+    """Return the members as rqlite nodes. ``reachable`` reflects this member's peer connections."""
     listed = await run("/etcdserverpb.Cluster/MemberList", rpc.MemberListRequest())
     status = await run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
     described = await run("/dqlite.v1.Admin/Describe", admin_pb2.DescribeRequest())
@@ -35,7 +37,7 @@ async def nodes(run: Run) -> list[Node]:
 
 
 async def leader(run: Run) -> Node:
-    """Return the leader as one of ``nodes``; raise Refused if none is known."""
+    """Return the leader's entry of ``list_nodes``; raise Refused if no leader is known."""
     for one in await nodes(run):
         if one["leader"]:
             return one
@@ -43,7 +45,7 @@ async def leader(run: Run) -> Node:
 
 
 async def status(run: Run) -> Node:
-    """Return the fields of rqlite's /status that clients read, of the member that is asked."""
+    """Return this member's status, with those fields of rqlite's /status that clients read."""
     members = await nodes(run)
     found = await run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
     described = await run("/dqlite.v1.Admin/Describe", admin_pb2.DescribeRequest())

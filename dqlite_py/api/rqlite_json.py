@@ -1,8 +1,8 @@
-"""What rqlite's clients send and read: statements and results as JSON.
+"""rqlite's JSON encoding of statements and results.
 
-Facts about the encoding are from rqlite's documentation and its clients. Types of columns are those
-declared, in small letters; an expression has that of its first value. Booleans and dates are
-values of columns that are declared so. Integers have all their 64 bits.
+The encoding follows rqlite's documentation and clients. A column's type is its declared type in
+lower case; an expression takes the type of its first value. Values become booleans or dates only in
+columns declared as such. Integers keep all 64 bits.
 """
 
 from __future__ import annotations
@@ -37,28 +37,31 @@ NO_BLOB: Final = (
 _HEX_BLOB: Final = re.compile(r"\s*+[xX]'([0-9a-fA-F]*+)'\s*+")
 _TYPES: Final = {int: "integer", float: "real", str: "text", bytes: "blob"}
 _DATES: Final = frozenset({"date", "datetime", "timestamp"})
-# Beyond it an integer in a column of dates counts milliseconds.
+# A larger integer in a date column is taken to be in milliseconds.
 _MOST_SECONDS: Final = 10**12
 _TIME: Final = re.compile(
     r"(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d)(?::(\d\d)(?:\.(\d{1,9}))?)?)? ?(Z|[+-]\d\d:\d\d)?"
 )
-_KEPT_CHARACTERS: Final = 1000  # of columns' names and types
-LISTED_BYTES: Final = 16 << 10  # of a blob, are written at once
-LINED_BYTES: Final = 64  # each in a line: that takes long, and all others wait
-_LONG: Final = secrets.token_hex()  # before the digits of a blob; no text has it
+_KEPT_CHARACTERS: Final = 1000  # total length of the column names and types
+LISTED_BYTES: Final = 16 << 10
+# Pretty output puts each byte on its own line, which is slow and blocks other requests.
+LINED_BYTES: Final = 64
+# Precedes the hex digits of a long blob; random, so no text contains it.
+_LONG: Final = secrets.token_hex()
 _LONG_BEGINS: Final = f'"{_LONG}'.encode()
 _NUMBERS: Final = [b"%d" % number for number in range(256)]
 _INFINITE: Final = {"Infinity": "9e999", "-Infinity": "-9e999"}
-# Possessive, for otherwise each character of a text would be remembered, in a hundred bytes.
+# The quantifiers are possessive; otherwise backtracking would cost 100 bytes per character of a
+# string.
 _TEXT_OR_INFINITE: Final = re.compile(r'"(?>[^"\\]++|\\.)*+"|-?Infinity')
 
 
-# --- what is sent ---------------------------------------------------------------------------------
+# --- parsing requests -----------------------------------------------------------------------------
 def statements(body: bytes, may_be_empty: bool = False) -> Sequence[pb.Statement]:
-    """Return the statements of a request; raise Refused for what is none.
+    """Parse a request body into statements; raise Refused if it is malformed.
 
-    A body that is no JSON array is SQL: one statement after the other. They are parts of one
-    message, since each takes nearly a kilobyte as one of its own.
+    A body that is not JSON is treated as SQL text. The statements are stored in one parent message,
+    because a separate protobuf message takes nearly a kilobyte.
     """
     begins = body.lstrip()[:1]
     if not begins:
@@ -83,7 +86,7 @@ def statements(body: bytes, may_be_empty: bool = False) -> Sequence[pb.Statement
 
 
 def script(body: bytes) -> Sequence[pb.Statement]:
-    """Return the statements of a body of SQL, each of which gets a result of its own.
+    """Split a body of SQL text into statements, each of which gets its own result.
 
     A script with transaction control stays one string, so that it stops at its first error instead
     of going on to COMMIT.
@@ -155,7 +158,7 @@ def _put(message: pb.Value, value: Any) -> None:
     elif value is None:
         return
     elif isinstance(value, int) and value in INT64:
-        message.integer = int(value)  # of true and false, too
+        message.integer = int(value)  # also converts true and false
     elif isinstance(value, int | float):
         message.real = _real(value)
     elif isinstance(value, list):
@@ -184,7 +187,7 @@ _DECODER: Final = json.JSONDecoder(parse_constant=_no_number)
 def _decoded(body: bytes) -> Any:
     try:
         return orjson.loads(body)
-    except ValueError:  # it may be 1e999, which means something to SQLite
+    except ValueError:  # orjson rejects 1e999, which is infinity to SQLite
         return _DECODER.decode(body.decode())
 
 
@@ -192,7 +195,7 @@ def _bad(text: str) -> Refused:
     return Refused(Code.INVALID_ARGUMENT, text)
 
 
-# --- what is answered -----------------------------------------------------------------------------
+# --- encoding results -----------------------------------------------------------------------------
 def _blob(value: Any) -> str:
     assert isinstance(value, bytes)
     return base64.b64encode(value).decode()
@@ -204,9 +207,10 @@ def _listed(value: Any, most_bytes: int = LISTED_BYTES) -> list[int] | str:
 
 
 def with_lists(text: bytes) -> Iterator[bytes]:
-    """Yield JSON with its long lists of bytes, in pieces that are soon written.
+    """Yield JSON in chunks, replacing each marked long blob with an array of byte values.
 
-    The encoder writes them as digits, since it holds all threads up until it has ended.
+    The encoder writes long blobs as marked hex strings, because building the array inside it would
+    hold the GIL for too long.
     """
     before, *rest = text.split(_LONG_BEGINS)
     yield before
@@ -221,9 +225,11 @@ def with_lists(text: bytes) -> Iterator[bytes]:
 
 
 class Writer:
-    """Writes results as JSON, in one line or ``pretty``. ``depth`` says how deep a value stands.
+    """Encodes results as compact or ``pretty`` JSON.
 
-    There is one for each way to write: see ``writer``.
+    A ``depth`` argument is the value's nesting level.
+
+    Instances are shared; get one from ``get_json_writer``.
     """
 
     def __init__(self, *, pretty: bool, blob_array: bool) -> None:
@@ -239,31 +245,33 @@ class Writer:
         self.colon = ": " if pretty else ":"
 
     def line(self, depth: int) -> str:
-        """Return what stands before a value in a line of its own."""
+        """Return a newline and the indentation for ``depth``, or an empty string for compact
+        output.
+        """
         return "\n" + "    " * depth if self._pretty else ""
 
     def text(self, value: Any, depth: int) -> str:
-        """Return a value's JSON."""
+        """Return the JSON text of a value at nesting level ``depth``."""
         text = self._encode(value)
-        if "Infinity" in text:  # which Python writes, and JSON does not know
+        if "Infinity" in text:  # Python's spelling is not valid JSON
             text = _TEXT_OR_INFINITE.sub(lambda found: _INFINITE.get(found[0], found[0]), text)
         return text.replace("\n", self.line(depth)) if self._pretty else text
 
     def field(self, name: str, value: Any, depth: int) -> str:
-        """Return a field of an object that stands at ``depth``."""
+        """Return ``"name": value`` for an object at nesting level ``depth``."""
         return f'{self.line(depth + 1)}"{name}"{self.colon}{self.text(value, depth + 1)}'
 
     def rows(self, rows: Sequence[Sequence[Any]], names: Sequence[str], depth: int) -> bytes:
-        """Return rows of a list that stands at ``depth``, without its brackets.
+        """Return the rows of an array at nesting level ``depth``, without the array's brackets.
 
-        With ``names`` each is an object.
+        If ``names`` is not empty, each row is an object with these keys.
         """
         shown = [dict(zip(names, row, strict=True)) for row in rows] if names else rows
         if self._pretty:
             lines = (self.line(depth + 1) + self.text(one, depth + 1) for one in shown)
             return ",".join(lines).encode()
         text = orjson.dumps(shown, default=self._told)
-        if b"null" in text:  # which orjson writes for infinity, too
+        if b"null" in text:  # orjson also writes infinity as null
             infinite = {float(name): orjson.Fragment(text) for name, text in _INFINITE.items()}
             if not infinite.keys().isdisjoint(chain.from_iterable(rows)):
                 finite = [[infinite.get(value, value) for value in row] for row in rows]
@@ -273,14 +281,16 @@ class Writer:
 
 @lru_cache
 def writer(*, pretty: bool = False, blob_array: bool = False) -> Writer:
-    """Return what writes in this way."""
+    """Return the shared JSON writer for these formatting options."""
     return Writer(pretty=pretty, blob_array=blob_array)
 
 
 class RowsWriter:
-    """Writes one result with rows, as they come: ``rows`` any number of times, then ``end``."""
+    """Encodes one result incrementally: call ``encode_rows`` any number of times, then
+    ``encode_end``.
+    """
 
-    DEPTH: Final = 2  # in "results" of the answer
+    DEPTH: Final = 2  # the nesting level of an item of "results"
 
     def __init__(self, writer: Writer, columns: Iterable[pb.Column], *, associative: bool) -> None:
         described = [(column.name, column.declared_type.lower()) for column in columns]
@@ -296,7 +306,10 @@ class RowsWriter:
         self._begun = False
 
     def rows(self, rows: Sequence[Sequence[Any]]) -> bytes:
-        """Return the JSON of some rows, and before the first ones of what describes them."""
+        """Return the JSON of the next rows.
+
+        The first rows are preceded by the column names and types.
+        """
         if not rows:
             return b""
         if self._converted:
@@ -307,14 +320,14 @@ class RowsWriter:
         return before + self._writer.rows(rows, names, self.DEPTH + 1)
 
     def end(self, more: Mapping[str, Any]) -> bytes:
-        """Return the end of the result, with some fields more, such as "time" and "error"."""
+        """Return the JSON that closes the result, with extra fields such as "time" and "error"."""
         writer, depth = self._writer, self.DEPTH
         if self._begun:
             text = writer.line(depth + 1) + "]"
         elif self._associative:
             text = self._head(()) + "[]"
         else:
-            text = self._head(()).rpartition(",")[0]  # without rows there are no "values"
+            text = self._head(()).rpartition(",")[0]  # an empty result has no "values"
         fields = "".join("," + writer.field(name, value, depth) for name, value in more.items())
         return f"{text}{fields}{writer.line(depth)}}}".encode()
 
@@ -325,7 +338,7 @@ class RowsWriter:
                 declared or _TYPES.get(type(value), "")
                 for declared, value in zip(types, first, strict=True)
             ]
-        # Queries are repeated, and to write this takes as long as a few rows.
+        # Cached, because queries repeat and encoding the head costs as much as a few rows.
         is_kept = sum(map(len, (*self._names, *types))) <= _KEPT_CHARACTERS
         head = _known_head if is_kept else _head
         return head(self._writer, tuple(self._names), tuple(types), self._associative)
@@ -338,7 +351,9 @@ class RowsWriter:
 
 
 def _head(writer: Writer, names: tuple[str, ...], types: tuple[str, ...], associative: bool) -> str:
-    """Return what describes the rows, up to them."""
+    """Return the JSON of a result up to its rows: the column names, the types and the key of the
+    rows.
+    """
     depth = RowsWriter.DEPTH
     line = writer.line(depth + 1)
     if associative:
@@ -358,7 +373,10 @@ def _boolean(value: Any) -> Any:
 
 
 def _date(value: Any) -> Any:
-    """Return a moment as RFC 3339 has it; what is none stays what it is."""
+    """Convert a date column's value to RFC 3339.
+
+    A value that is not a valid time is returned unchanged.
+    """
     if isinstance(value, int):
         seconds = value / 1000 if abs(value) > _MOST_SECONDS else value
         try:
@@ -379,5 +397,5 @@ def _date(value: Any) -> Any:
 
 
 def _short(moment: str) -> str:
-    """Return a moment without a fraction that says nothing."""
+    """Remove trailing zeros from the fractional seconds of a timestamp."""
     return moment.rstrip("0").rstrip(".") if "." in moment else moment

@@ -41,7 +41,7 @@ from dqlite_py.sqlite.statements import BUSY_SNAPSHOT, FULL, StatementError
 from dqlite_py.sqlite.supervisor import SUPERVISOR
 from dqlite_py.transaction_control import control_of
 
-DUMP_LOADS_MAX: Final = 6  # at a time; each takes up to 15 MiB besides its long statements
+DUMP_LOADS_MAX: Final = 6  # each takes up to 15 MiB, plus its long statements
 FILE_HEAD: Final = b"SQLite format 3\0"
 GZIP_HEAD: Final = b"\x1f\x8b"
 NOT_A_FILE: Final = "the body is not a SQLite database file: send a SQL dump to /db/load instead"
@@ -90,7 +90,7 @@ class Upload:
             raise Refused(Code.INVALID_ARGUMENT, text) from error
 
     def start(self, size_bytes: int) -> bytes:
-        """Return up to ``size_bytes`` from the start, and go back to the start."""
+        """Return up to ``size_bytes`` from the start of the body, and rewind."""
         self._reader.seek(0)
         data = self.read(size_bytes)
         self._reader.seek(0)
@@ -101,7 +101,8 @@ class Upload:
         self._reader.seek(0)
         decoder, text, at_end = codecs.getincrementaldecoder("utf-8")(), "", False
         while not at_end:
-            # Reading as much as is left over keeps the scans of a long statement linear in total.
+            # Reading in proportion to the leftover text keeps the total scan time of a long
+            # statement linear.
             data = self.read(max(CHUNK_BYTES, len(text) // 2))
             at_end = not data
             try:
@@ -125,7 +126,9 @@ class Upload:
             yield text.strip()
 
     def _reserve(self, size_bytes: int) -> None:
-        """Account for a long statement until ``release``; it is copied several times."""
+        """Reserve memory for a long statement, which is copied several times, until
+        ``release_memory``.
+        """
         if size_bytes <= _longest_bytes.get(self, _UNCOUNTED_BYTES):
             return
         bytes_max = SUPERVISOR.budget_bytes // 2
@@ -146,17 +149,19 @@ _longest_bytes: Final[dict[Upload, int]] = {}
 
 
 class Load:
-    """One request to /db/load or /boot. Every method may raise Refused."""
+    """Executes one request to /db/load or /boot. Every method may raise Refused."""
 
     def __init__(self, run: Run, options: Options, results: Results, scratch: Scratch) -> None:
         self._run = run
         self._options = options
         self._results = results
         self._scratch = scratch
-        self._exists = True  # the database
+        self._exists = True  # whether the target database exists
 
     async def receive(self, request: WebRequest) -> Upload:
-        """Store the body, once it is certain that the client may write to the database."""
+        """Check that the client may write to the database, then store the request body in a
+        temporary file.
+        """
         try:
             await self._run(EXECUTE, pb.ExecuteRequest(database=self._options.database))
         except Refused as refused:
@@ -180,9 +185,10 @@ class Load:
         return await self._scratch.run(upload.start, len(FILE_HEAD)) == FILE_HEAD
 
     async def restore(self, upload: Upload, expected_version: int | None = None) -> None:
-        """Replace the database with a SQLite file.
+        """Replace the database with an uploaded SQLite file.
 
-        Every failure is a status, because rqlite's clients read no results for a file.
+        Every failure becomes an HTTP error status, because rqlite's clients read no results for a
+        file.
         """
         async with self._ensured_database():
             await self._replace(upload, expected_version)
@@ -227,12 +233,15 @@ class Load:
             await self._results.add({})
 
     async def _run_on_copy(self, upload: Upload) -> None:
-        """Apply a dump to a copy, and restore that if the database is unchanged."""
+        """Apply a dump to a copy of the database, then restore the copy unless the database has
+        changed.
+        """
         scratch, database = self._scratch, self._options.database
         query = pb.QueryRequest(database=database, statement=pb.Statement(sql="SELECT 1"))
         version = (await self._run(READ, query)).version
         path = await download(self._run, pb.BackupRequest(database=database), scratch)
-        growth_bytes_max = await scratch.run(scratch.require_space, CHUNK_BYTES) // 2  # a journal
+        # Half is for the journal.
+        growth_bytes_max = await scratch.run(scratch.require_space, CHUNK_BYTES) // 2
         dump = map(_sql_or_error, _steps(upload, itemized=False))
         ends_s = time.monotonic() + (self._options.work_ms / 1000 or math.inf)
 
@@ -297,7 +306,9 @@ def _steps(upload: Upload, *, itemized: bool) -> Iterator[Step]:
 
 
 def _for_replica(steps: Iterator[Step]) -> Iterator[Step]:
-    """Pass steps on; raise _NeedsCopy at one that writes to the schema or is too long."""
+    """Yield the steps unchanged; raise _NeedsCopy for one that enables writable_schema or is too
+    long.
+    """
     for step in steps:
         if WRITABLE_SCHEMA.fullmatch(step.sql) or len(step.sql.encode()) > TEXT_BYTES_MAX:
             raise _NeedsCopy

@@ -1,4 +1,4 @@
-"""What a URL of rqlite's API asks for, besides its statements."""
+"""Parsing and validation of the URL options of rqlite's API."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.records import dataclass
 from dqlite_py.sql.keyspace import KEYSPACE
 
-DATABASE: Final = "main"  # of who names none
+DATABASE: Final = "main"
 # These have nothing to change here. Statements run once, on the leader, so they are never parsed
 # and rewritten; a request is forwarded again whenever that is safe; uploads need no chunk size.
 _WITHOUT_EFFECT: Final = ("noparse", "norwrandom", "norwtime", "bypass", "retries", "chunk_kb")
@@ -34,7 +34,7 @@ FOR_BOOT: Final = _EVERYWHERE | {"database", "create", "raft_index"}
 FOR_NODES: Final = _EVERYWHERE | {"nonvoters", "ver"}
 FOR_STATUS: Final = _EVERYWHERE | {"key"}
 _CHOICES: Final = {"fmt": ("binary", "sql", "delete"), "errors": ("v1", "v2"), "ver": ("1", "2")}
-# What changes neither how a single statement is run nor the form of an answer without rows.
+# Options that affect neither how a single write runs nor the format of a response without rows.
 PLAIN: Final = frozenset(
     (
         "database", "create", "foreign_keys", "db_timeout", "transaction", "level", "freshness",
@@ -47,20 +47,20 @@ _MOST_MS: Final = (1 << 32) - 1
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """``said`` has every name of the URL; those that only stand there are on, as for rqlite."""
+    """The options in a request's URL. As in rqlite, an option without a value is enabled."""
 
     said: Mapping[str, str]
-    on: frozenset[str]  # the names of what is not said to be off
+    on: frozenset[str]  # the options whose value is not in FALSE_VALUES
     consistency: pb.Consistency.ValueType
     staleness_ms: int
-    work_ms: int  # for statements together; 0: as long as the server allows
-    timeout_s: float | None  # for the answer
-    connection: pb.Connection  # what writers ask of theirs
+    work_ms: int  # for all statements together; 0 means the server's limit
+    timeout_s: float | None  # for the whole request
+    connection: pb.Connection  # the connection settings for the statements
     linearizable_ms: int  # for confirming the leader before a read; 0: the server's own limit
-    is_plain: bool  # for a single statement that writes
+    is_plain: bool  # a single write may take the fast path
 
     @classmethod
-    @lru_cache(maxsize=256)  # clients ask with a few
+    @lru_cache(maxsize=256)  # clients repeat a few query strings
     def of(cls, query: str, supported: frozenset[str] = FOR_STATEMENTS) -> Options:
         """Parse the query of a URL; raise Refused for a bad value or an unsupported name."""
         said: dict[str, str] = {}
@@ -76,7 +76,8 @@ class Options:
             consistency = pb.BOUNDED if staleness_ms else pb.LOCAL
         timeout_ms = _ms(said, "timeout")
         on = frozenset(name for name, value in said.items() if value.lower() not in OFF)
-        keys = "foreign_keys" in on if "foreign_keys" in said else None  # as the database says
+        # None: the database's default.
+        keys = "foreign_keys" in on if "foreign_keys" in said else None
         return cls(
             said,
             on,
@@ -90,27 +91,29 @@ class Options:
         )
 
     def has(self, name: str) -> bool:
-        """Tell whether something is asked for."""
+        """Return whether a boolean option is present in the URL and not set to false."""
         return name in self.on
 
     @property
     def database(self) -> str:
-        """The database's name."""
+        """The name of the database that the request addresses."""
         return self.said.get("database") or DATABASE
 
     @property
     def errors(self) -> str:
-        """The only form of errors to send, v1 or v2; empty for both."""
+        """The error format that the client selected, "v1" or "v2"; empty if both are to be sent."""
         return self.said.get("errors", "").lower()
 
     @property
     def creates(self) -> bool:
-        """Whether the database is made if there is none."""
+        """Whether the request creates its database if the database does not exist."""
         return self.database == DATABASE or self.has("create")
 
 
 def _check_names(said: Mapping[str, str], supported: frozenset[str]) -> None:
-    """Refuse every option that the path does not implement, although rqlite ignores those."""
+    """Reject every option that the endpoint does not implement, although rqlite ignores unknown
+    options.
+    """
     if "db" in said:
         raise Refused(Code.INVALID_ARGUMENT, "a database is named by database=NAME, not db")
     for name in said:
@@ -135,7 +138,7 @@ def _check_values(said: Mapping[str, str]) -> None:
 
 
 def _ms(said: Mapping[str, str], name: str) -> int:
-    """Return a duration as Go writes them, such as 1m30s; 0 if it is not said."""
+    """Return an option's Go duration, such as 1m30s, in milliseconds; 0 if the option is absent."""
     seconds = unsigned_duration_s(said.get(name, "0"))
     if seconds is None:
         raise Refused(Code.INVALID_ARGUMENT, f"{name} is a duration, such as 500ms or 1m30s")

@@ -50,7 +50,7 @@ class Scratch:
             return await self.run(job, *arguments)
 
     def new_file(self) -> IO[bytes]:
-        """Return a file without a name. It stays in memory while it is small."""
+        """Return an anonymous temporary file, which stays in memory while it is small."""
         self._directory.mkdir(exist_ok=True)
         file = tempfile.SpooledTemporaryFile(CHUNK_BYTES, buffering=0, dir=str(self._directory))  # noqa: SIM115
         return self._cleanup.enter_context(file)
@@ -63,11 +63,11 @@ class Scratch:
         return f"{directory}/database"
 
     def open(self, path: str, mode: str) -> IO[Any]:
-        """Open a file until the request ends."""
+        """Open a file, which is closed automatically when the request ends."""
         return self._cleanup.enter_context(Path(path).open(mode))
 
     def on_close(self, close: Callable[[], object]) -> None:
-        """Call ``close`` when the request ends, before the files so far are removed."""
+        """Call ``close`` when the request ends, before the files created so far are removed."""
         self._cleanup.callback(close)
 
     def append(self, file: IO[bytes], data: bytes) -> None:
@@ -80,7 +80,9 @@ class Scratch:
         file.flush()
 
     def require_space(self, size_bytes: int) -> int:
-        """Return how many bytes may still be used; raise Refused if that is less than asked."""
+        """Return the disk space usable for temporary files; raise Refused if it is less than
+        ``size_bytes``.
+        """
         usable_bytes = temporary_room_bytes(OsDisk(), str(self._directory))
         if usable_bytes < size_bytes:
             raise Refused(Code.RESOURCE_EXHAUSTED, NO_SPACE)

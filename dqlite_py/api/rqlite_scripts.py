@@ -1,7 +1,8 @@
-"""Runs requests that have transaction control, or several statements in one string.
+"""Execution of scripts: requests with transaction control, or with several statements in one
+string.
 
-Outside a transaction, statements take the same calls as in any other request. A transaction is one
-Transact call. Its results are held back until it has ended, so that the response never reports
+Outside a transaction, statements use the same calls as in any other request. A transaction is one
+Transact call. Its results are buffered until it has ended, so that the response never reports
 success for a write that was lost.
 """
 
@@ -45,9 +46,9 @@ RunSingles = Callable[[Statements, Sequence[pb.Statement]], Awaitable[None]]
 
 BATCH_STEPS: Final = 1000
 BATCH_CHARACTERS: Final = 256 << 10
-HELD_BYTES_MAX: Final = 32 << 20  # of the results of one transaction
-CONSTRAINT: Final = 19  # SQLITE_CONSTRAINT
-ABORT: Final = 4  # SQLITE_ABORT
+HELD_BYTES_MAX: Final = 32 << 20  # per transaction
+CONSTRAINT: Final = 19
+ABORT: Final = 4
 LEFT_OPEN: Final = (
     "the transaction was still open at the end of the request and was rolled back: send BEGIN and "
     "COMMIT in one request, or put `transaction` in its URL"
@@ -61,7 +62,7 @@ TOOK_TOO_LONG: Final = "interrupted: the transaction took longer than db_timeout
 CANNOT_QUALIFY: Final = (
     "the leader runs an older version without qualify_columns: upgrade it, or remove the option"
 )
-# The response of released leaders to a batch.
+# The error with which a leader of an earlier release rejects a batch.
 _UNKNOWN_REQUEST: Final = "a transaction begins once, and a request says what it wants"
 
 
@@ -74,25 +75,25 @@ class Steps:
         self.ready: deque[Step] = deque()
 
     async def peek(self) -> Step | None:
-        """Return the next step without removing it from ``ready``; None at the end."""
+        """Return the next step without removing it, parsing more if necessary; None at the end."""
         if not self.ready:
             self.ready.extend(await self._aside.run(self._parse_batch))
         return self.ready[0] if self.ready else None
 
     def ordinary(self) -> Iterator[Step]:
-        """Yield the ready steps up to the first that has an error or is transaction control."""
+        """Yield the parsed steps up to the first that has an error or is transaction control."""
         return takewhile(lambda step: step.control is None and step.error is None, self.ready)
 
     def between_settings(self) -> Iterator[Step]:
-        """Like ``ordinary``, but also stop at PRAGMA foreign_keys."""
+        """Like ``leading_plain_steps``, but also stop at PRAGMA foreign_keys."""
         return takewhile(lambda step: not SETS_FOREIGN_KEYS.match(step.sql), self.ordinary())
 
     def take(self, steps: Iterable[Step]) -> list[pb.Statement]:
-        """Remove leading steps from ``ready``, and return them as messages."""
+        """Remove the given leading steps from the queue, and return them as Statement messages."""
         return [self.ready.popleft().statement() for _ in list(steps)]
 
     async def skip_string(self) -> None:
-        """Drop steps up to and including the last one of the current string."""
+        """Drop the remaining steps of the current SQL string."""
         while await self.peek() is not None and not self.ready.popleft().is_last:
             pass
 
@@ -107,7 +108,7 @@ class Steps:
 
 
 class _Held(NamedTuple):
-    """The outcome of a string that ended inside a transaction."""
+    """The result or error of one SQL string, buffered until its transaction ends."""
 
     outcome: pb.Result | pb.StatementError
     timed: dict[str, float]
@@ -122,7 +123,10 @@ class _Aborted(Exception):
 
 
 class Script:
-    """Runs the steps of one request. Every method may raise Refused; see ``Results.refuse``."""
+    """Runs the steps of one script.
+
+    Every method may raise Refused; see ``ResultsWriter.end_with_refusal``.
+    """
 
     def __init__(
         self, run: Run, options: Options, results: Results, aside: Aside, source: Iterator[Step]
@@ -138,8 +142,8 @@ class Script:
         self._batch_steps = BATCH_STEPS
         self._string_changes = 0  # rows changed by the latest write of the current string
         self._sends_batches = True  # an older leader takes one statement at a time
-        self._left_s = options.work_ms / 1000 or None  # for the statements of transactions
-        self._began_s = time.perf_counter()  # of the latest call
+        self._left_s = options.work_ms / 1000 or None  # the rest of db_timeout, for transactions
+        self._began_s = time.perf_counter()  # when the latest call started
 
     # --- without `transaction` in the URL ---------------------------------------------------
     async def run(self, run_singles: RunSingles) -> None:
@@ -220,8 +224,8 @@ class Script:
     async def run_atomically(self, *, error_alone: bool = False) -> None:
         """Run all steps in one transaction. The results end with the first error.
 
-        With ``error_alone``, a transaction that fails has no other result than its error.
-        The steps must have no ``control``: see ``inside_transaction``.
+        With ``error_alone``, the error is the only result of a failed transaction. The steps must
+        have no ``control``; see ``adapt_to_url_transaction``.
         """
         try:
             await self._in_transaction(self._until_error)
@@ -264,7 +268,7 @@ class Script:
             await self._create_database()
 
     async def _create_database(self) -> None:
-        """Create the database, unless an empty one would already refuse the first steps."""
+        """Create the missing database, unless the first steps would fail on an empty database."""
         await self._steps.peek()
         request = pb.ExecuteRequest()
         for step in self._steps.ordinary():
@@ -282,10 +286,11 @@ class Script:
     async def _execute(
         self, stream: rqlite_stream.Stream, steps: Iterable[Step]
     ) -> tuple[pb.StatementError | None, bool]:
-        """Run some of the next steps, and hold the results of those that succeed.
+        """Run a batch of the next steps, and buffer the results of those that succeed.
 
-        Returns the error of the step that is next afterwards, if it failed, and whether the
-        transaction is still open. Raises _Aborted if anything but a constraint ended it.
+        Returns the error of the step that failed, if any, and whether the transaction is still
+        open. A failed step stays at the head of the queue. Raises _Aborted if anything but a
+        constraint violation ended the transaction.
         """
         # SQLite ignores PRAGMA foreign_keys inside a transaction, and migrations rely on that.
         statements = [
@@ -293,7 +298,7 @@ class Script:
             for step in islice(steps, self._batch_steps if self._sends_batches else 1)
         ]
         response = await self._send(stream, statements)
-        # What follows an error is sent again, so batches shrink where errors are frequent.
+        # The steps after an error are sent again, so batches shrink where errors are frequent.
         is_complete = len(response.results) == len(statements)
         self._batch_steps = min(2 * self._batch_steps, BATCH_STEPS) if is_complete else 1
         for statement, result in zip(statements, response.results, strict=False):
@@ -345,9 +350,11 @@ class Script:
         self._results.wrote = True
         self._results.saw(response.version)
 
-    # --- results that wait for the end of their transaction ---------------------------------
+    # --- results that are buffered until their transaction ends -----------------------------------
     def _hold(self, result: pb.Result) -> None:
-        """Remove the next step, which has succeeded. Keep its result if it ends a string."""
+        """Remove the next step, which has succeeded, and buffer its result if the step ends a SQL
+        string.
+        """
         step = self._steps.ready[0]
         self._string_changes = result.rows_affected or self._string_changes
         if step.is_last:
@@ -367,7 +374,9 @@ class Script:
         self._held.append(_Held(error, self._timed()))
 
     def _void_held(self) -> None:
-        """Report the statements of a transaction that failed as having changed nothing."""
+        """Replace the buffered results of a failed transaction with empty ones, since it changed
+        nothing.
+        """
         self._replace_successes(pb.Result())
 
     def _fail_held(self, message: str) -> None:
@@ -401,7 +410,10 @@ def _require_success(response: pb.TransactResponse) -> None:
 
 
 def inside_transaction(steps: Iterable[Step]) -> Iterator[Step]:
-    """Adapt steps to the transaction of the URL, which they may not end. Savepoints work in it."""
+    """Adapt steps to run inside the transaction that the URL option `transaction` opens.
+
+    BEGIN, COMMIT and ROLLBACK become errors. Savepoint statements run as ordinary statements.
+    """
     for step in steps:
         verb = None if step.control is None else step.control.verb
         if verb in {"BEGIN", "COMMIT", "ROLLBACK"}:
@@ -413,7 +425,10 @@ def inside_transaction(steps: Iterable[Step]) -> Iterator[Step]:
 
 
 def only_reads(steps: Iterable[Step], is_atomic: bool) -> bool:
-    """Return whether every step is a query or, unless the URL has `transaction`, control."""
+    """Return whether a script only reads.
+
+    Transaction control counts as reading unless ``is_atomic``.
+    """
     return all(
         not is_atomic if step.control else sqltext.first_word(step.sql) in ONLY_READ
         for step in steps
@@ -421,7 +436,9 @@ def only_reads(steps: Iterable[Step], is_atomic: bool) -> bool:
 
 
 async def read_script(statements: Statements, results: Results, steps: Sequence[Step]) -> None:
-    """Run read-only steps on one snapshot, which satisfies any transaction among them."""
+    """Run a read-only script on one snapshot, which gives any transaction in it the required
+    isolation.
+    """
     began_s, nesting = time.perf_counter(), Nesting()
     queries = (step.statement() for step in steps if step.control is None)
     responses = iter(await statements.snapshot(queries))

@@ -1,4 +1,4 @@
-"""Runs the statements of one request as calls of dqlite.v1.SQL, and writes what they came to."""
+"""Execution of a request's single statements as calls of dqlite.v1.SQL."""
 
 from __future__ import annotations
 
@@ -28,17 +28,18 @@ from dqlite_py.sqltext import statement_pattern
 SQL: Final = "/dqlite.v1.SQL/"
 EXECUTE: Final = SQL + "Execute"
 READ: Final = SQL + "Read"
-READONLY: Final = 8  # SQLite's code
-OF_ALL: Final = frozenset({FULL, TOO_LARGE})  # what SQLite may say of a request, not a statement
-ONLY_READ: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})  # the first words
-# They may take no company.
+READONLY: Final = 8
+# SQLite errors that may be caused by the size of the whole batch, not by one statement.
+OF_ALL: Final = frozenset({FULL, TOO_LARGE})
+ONLY_READ: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
+# PRAGMA and VACUUM must run alone, not in a batch.
 ALONE: Final = statement_pattern(r"(?:pragma|vacuum)\b")
 _CHANGES_ROWS: Final = statement_pattern(r"(?:insert|replace|update|delete|with)\b")
 MAY_READ: Final = ONLY_READ | {"WITH", "PRAGMA"}
-ROWS_AT_ONCE: Final = 1000  # are written as JSON; others have the event loop between
-STATEMENTS_AT_ONCE: Final = 1000  # are looked at, likewise
+ROWS_AT_ONCE: Final = 1000  # then the encoder yields to the event loop
+STATEMENTS_AT_ONCE: Final = 1000
 FEW: Final = 64
-JUDGED_S: Final = 0.3  # what would be the first in a database, before there is one
+JUDGED_S: Final = 0.3  # see ``dry_run_on_empty_database``
 NO_TRANSACTION: Final = "queries of this database have no transaction: ask without it"
 ONLY_READS: Final = "this writes, and /db/query only reads: send it to /db/execute"
 MISSING: Final = "there is no such database; with `create` in the URL it is made"
@@ -46,10 +47,10 @@ NOT_MADE: Final = "there is no database {0}, and only root makes one: `dqlite-py
 
 
 class Run(Protocol):
-    """Makes one call of the route table for who asks."""
+    """Calls a route of the route table with the credentials of the HTTP client."""
 
     async def __call__(self, path: str, *arguments: Any) -> Any:
-        """Return its answer; raise Refused, whose cause is the handler's error."""
+        """Return the route's response. Raises Refused, with the handler's error as its cause."""
 
 
 async def write_one(
@@ -100,7 +101,7 @@ def _request(
 
 
 class Statements:
-    """The statements of one request, in their order."""
+    """Runs the single statements of one request in order, and writes their results."""
 
     def __init__(self, run: Run, options: Options, results: Results, aside: Aside) -> None:
         self._run = run
@@ -112,7 +113,9 @@ class Statements:
         self.connection.CopyFrom(options.connection)
 
     def count(self, statement: pb.Statement, result: pb.Result) -> None:
-        """Update the connection's counters after a statement has succeeded."""
+        """Update last_insert_rowid(), changes() and total_changes() after a statement has
+        succeeded.
+        """
         connection = self.connection
         connection.last_insert_rowid = result.last_insert_rowid
         connection.total_changes += result.total_changes
@@ -121,16 +124,19 @@ class Statements:
 
     # --- writing ----------------------------------------------------------------------------
     async def write(self, said: Sequence[pb.Statement]) -> None:
-        """Run statements that may write, each for itself: one that fails holds up no other.
+        """Run statements that may write, as if each were its own transaction: a failure does not
+        stop the rest.
 
-        They go to the leader together, which takes a thousand of them as one. If it refuses one,
-        nothing has happened, and those before it go without it. There may be more, so from then on
-        it is to go on after each; an older leader does not, and few go at once.
+        The statements go to the leader as one batch, which costs about as much as one statement. If
+        one fails, the batch has no effect, and the statements before it are resent without it. More
+        failures are then likely, so later batches tell the leader to continue after errors. An
+        older leader ignores that request, so the batches also become small.
         """
         if len(said) == 1:
             await self.write_together(said)
             return
-        # Where a later one could mend a deferred foreign key, the leader looks after each at once.
+        # With foreign keys on, a later statement could mask a deferred violation, so the leader
+        # must check after each statement from the start.
         at, lot, each = 0, len(said), self.connection.foreign_keys
         while at < len(said):
             part, began_s = _until_alone(said[at : at + lot]), time.perf_counter()
@@ -145,14 +151,14 @@ class Statements:
                 await self._results.fail(error, self._results.timed(began_s))
                 at, lot = at + 1, min(lot, FEW)
             elif failed >= len(part) or error.code in OF_ALL:
-                lot = len(part) // 2  # perhaps only all of them together are refused
+                lot = len(part) // 2  # a smaller batch may succeed
             else:
                 lot = failed
 
     async def write_leading(self, leading: Sequence[pb.Statement]) -> pb.StatementError | None:
-        """Run statements that are not the last of their string, and so have no result.
+        """Run statements that are not the last of their SQL string, and so produce no result.
 
-        Returns the first error. As in SQLite, the statements before it stay committed.
+        Returns the first error. As in SQLite, the statements before the error stay committed.
         """
         at, lot = 0, 1 if self.connection.foreign_keys else len(leading)
         while at < len(leading):
@@ -168,20 +174,23 @@ class Statements:
         return None
 
     async def write_together(self, said: Sequence[pb.Statement]) -> None:
-        """Run statements in one transaction; the results end with the one that failed."""
+        """Run statements in one transaction. If one fails, its error is the last result."""
         began_s = time.perf_counter()
         response = await self._execute(said)
         if not response.HasField("error"):
             await self._tell(response, began_s)
             return
         for _ in range(min(response.error.statement, len(said) - 1)):
-            await self._results.add(self._results.timed(began_s))  # it has changed nothing
+            await self._results.add(self._results.timed(began_s))  # rolled back, so no changes
         await self._results.fail(response.error, self._results.timed(began_s))
 
     async def _execute(
         self, said: Sequence[pb.Statement], *, each: bool = False, results: int | None = None
     ) -> pb.ExecuteResponse:
-        """``results`` is how many results of the response depend on it; by default one each."""
+        """Send one Execute call.
+
+        ``results`` is how many results depend on it, by default one per statement.
+        """
         request = _request(said, self._options, self.connection, each=each)
         self._results.writing = results or len(said)
         response: pb.ExecuteResponse = await self._ask(EXECUTE, request)
@@ -212,7 +221,7 @@ class Statements:
                 await self._results.put(writer.rows(_unpacked(packed)))
                 await asyncio.sleep(0)
             await self._results.put(writer.end(timed))
-        elif result.columns:  # of RETURNING
+        elif result.columns:  # the statement has RETURNING
             rows = [[_value(one) for one in row.values] for row in result.rows]
             await self._results.add_rows(result.columns, rows, timed)
         else:
@@ -224,7 +233,7 @@ class Statements:
             await self._results.add({**fields, **timed})
 
     async def read_and_write_together(self, said: Sequence[pb.Statement]) -> None:
-        """Run statements of both kinds in one transaction."""
+        """Run a mix of reads and writes in one transaction."""
         # A user without write permission may run these.
         if all(sqltext.first_word(one.sql) in ONLY_READ for one in said):
             await self.read_together(said)
@@ -232,7 +241,9 @@ class Statements:
             await self.write_together(said)
 
     async def read_and_write(self, said: Sequence[pb.Statement]) -> None:
-        """Run statements of both kinds in their order, each where it costs least."""
+        """Run a mix of reads and writes in order: reads on this member, and writes in batches on
+        the leader.
+        """
         writes: list[pb.Statement] = []
         for at, one in enumerate(said):
             if at % STATEMENTS_AT_ONCE == 0:
@@ -247,12 +258,16 @@ class Statements:
 
     # --- reading ----------------------------------------------------------------------------
     async def read_all(self, said: Sequence[pb.Statement]) -> None:
-        """Run statements that read, one after the other."""
+        """Run read-only statements one after the other, each on its own snapshot."""
         for one in said:
             await self.read(one)
 
     async def read(self, statement: pb.Statement, *, may_write: bool = False) -> bool:
-        """Run a statement that reads; return False if it writes, and that is for the caller."""
+        """Run a query and add its result.
+
+        If the statement turns out to write and ``may_write`` is set, add nothing and return False,
+        so that the caller can run it as a write.
+        """
         began_s = time.perf_counter()
         request = self._query(statement)
         found: pb.QueryResponse = await self._ask(READ, request)
@@ -285,16 +300,17 @@ class Statements:
         return True
 
     async def read_together(self, said: Sequence[pb.Statement]) -> None:
-        """Run statements that read on one state of the database."""
+        """Run read-only statements on one snapshot of the database, and add their results."""
         began_s = time.perf_counter()
         for found in await self.snapshot(said):
             await self.report_read(found, began_s)
 
     async def snapshot(self, said: Iterable[pb.Statement]) -> list[pb.QueryResponse]:
-        """Return the responses to queries that all see one state of the database."""
+        """Run queries on one snapshot of the database, and return their responses."""
         if self._options.database == KEYSPACE:  # each query sees its own revision
             raise Refused(Code.INVALID_ARGUMENT, NO_TRANSACTION)
-        # With `more`, Read waits for slow queries; so even a single query goes there.
+        # With `more`, Read waits for slow queries instead of returning early, so all queries go
+        # there.
         request = self._query(pb.Statement(sql="SELECT 1"))
         request.more.extend(said)
         first: pb.QueryResponse = await self._ask(READ, request)
@@ -331,9 +347,9 @@ class Statements:
 
     # --- databases --------------------------------------------------------------------------
     async def _ask(self, path: str, request: Any) -> Any:
-        """Make a call, again once the database is made if that is what was missing.
+        """Call a route. If the database is missing, create it and retry.
 
-        None is made for what it would refuse.
+        The database is not created for a request that would fail on an empty database.
         """
         try:
             return await self._run(path, request)
@@ -346,7 +362,7 @@ class Statements:
 
 
 def require_creatable(refused: Refused, options: Options) -> None:
-    """Raise Refused unless the call failed for a missing database that the request may create."""
+    """Re-raise unless the call failed because of a missing database that the request may create."""
     if not isinstance(refused.__cause__, DatabaseNotFound):
         raise refused
     if not options.creates:
@@ -367,7 +383,7 @@ async def create_database(run: Run, name: str) -> bool:
 
 
 def _until_alone(said: Sequence[pb.Statement]) -> Sequence[pb.Statement]:
-    """Return the leading statements that can share a call: at least one."""
+    """Return the leading statements that can share one call, which is at least the first statement."""
     alone = (number for number, one in enumerate(said) if ALONE.match(one.sql))
     return said[: max(1, next(alone, len(said)))]
 
@@ -375,10 +391,10 @@ def _until_alone(said: Sequence[pb.Statement]) -> Sequence[pb.Statement]:
 def in_vain(
     request: pb.ExecuteRequest | pb.QueryRequest,
 ) -> pb.ExecuteResponse | pb.QueryResponse | None:
-    """(thread) Return a new database's answer to the request if it would be a refusal."""
+    """Return the error response that an empty database would give to ``request``, or None. Blocks."""
     said: Sequence[pb.Statement]
     if isinstance(request, pb.QueryRequest):
-        if request.more:  # each has its own answer
+        if request.more:  # each query gets its own result
             return None
         said, reads = [request.statement], True
     else:
@@ -398,21 +414,21 @@ def in_vain(
 
 
 class _Rows:
-    """Rows on their way from a query to the answer."""
+    """Streams the rows of one query into the HTTP response."""
 
     def __init__(self, results: Results) -> None:
-        self.error: pb.StatementError | None = None  # in place of an answer
-        self.broken = ""  # why the rows so far are void
+        self.error: pb.StatementError | None = None  # the query failed before any row
+        self.broken = ""  # the query failed after some rows, which are now invalid
         self._results = results
         self._writer: RowsWriter | None = None
 
     @property
     def begun(self) -> bool:
-        """Whether the result has begun."""
+        """Whether the start of the result has been written."""
         return self._writer is not None
 
     async def take(self, piece: pb.QueryResponse) -> None:
-        """Send the rows of a piece on."""
+        """Write the rows of one chunk of the query's response."""
         if self._writer is None:
             if piece.HasField("error"):
                 self.error = piece.error
@@ -428,14 +444,15 @@ class _Rows:
             self.broken = piece.error.message
 
     async def end(self, fields: dict[str, Any]) -> None:
-        """End the result."""
+        """Close the result, adding ``fields`` and any error that interrupted the rows."""
         assert self._writer is not None
         broken = {"error": self.broken} if self.broken else {}
         await self._results.put(self._writer.end(broken | fields))
 
 
 def _unpacked(rows: bytes) -> tuple[tuple[Any, ...], ...]:
-    found: tuple[tuple[Any, ...], ...] = msgpack.unpackb(rows, use_list=False)  # in half the time
+    # Tuples take half the time.
+    found: tuple[tuple[Any, ...], ...] = msgpack.unpackb(rows, use_list=False)
     return found
 
 

@@ -1,7 +1,7 @@
-"""Splits the strings of a request into single statements, and tracks their transactions.
+"""Splitting of a request's SQL strings into single statements, and tracking of their transactions.
 
 A client sends an array of strings and gets one result for each. A string may hold several
-statements, called steps here; its result is that of the last step, or the first error.
+statements, called steps here. The string's result is that of its last step, or its first error.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dqlite_py.sqlite.statements import ERROR
 from dqlite_py.sqltext import statement_pattern
 from dqlite_py.transaction_control import MAY_CONTROL, TOKEN, Control, control_of
 
-RANGE: Final = 25  # SQLITE_RANGE
+RANGE: Final = 25
 NESTED_BEGIN: Final = "cannot start a transaction within a transaction"  # SQLite's text
 _VARIABLES_MAX: Final = 32766  # SQLite's limit
 BEGINS: Final = statement_pattern(r"(?:begin|savepoint)\b")
@@ -25,28 +25,29 @@ SETS_FOREIGN_KEYS: Final = statement_pattern(r"pragma\s+(?:main\s*\.\s*)?foreign
 
 
 class Step(NamedTuple):
-    """One statement of a string."""
+    """One statement of a script, with its parameters and its position in the client's SQL string."""
 
     sql: str
-    is_last: bool  # of its string
+    is_last: bool
     parameters: Sequence[pb.Parameters] = ()
     control: Control | None = None
     error: pb.StatementError | None = None  # if set, the step fails with it instead of running
 
     def statement(self) -> pb.Statement:
-        """Return the step as a message."""
+        """Return the step as a Statement message."""
         return pb.Statement(sql=self.sql, parameters=self.parameters)
 
 
 def statement_error(message: str, code: int = ERROR) -> pb.StatementError:
-    """Return an error in the form of SQLite's."""
+    """Build a StatementError like those of SQLite, for an error that the server detects itself."""
     return pb.StatementError(code=code, message=message, offset=-1)
 
 
 def placeholders(sql: str) -> tuple[int, dict[int, str]]:
-    """Return the number of a statement's parameters, and the named ones by position.
+    """Return the number of a statement's parameters, and the names of the named ones by position.
 
-    Positions start at 0, in SQLite's order. A name lacks its first character.
+    Positions start at 0 and follow SQLite's numbering. Names are returned without their prefix
+    character.
     """
     count = 0
     positions: dict[str, int] = {}
@@ -80,7 +81,7 @@ def is_script(strings: Iterable[pb.Statement]) -> bool:
 
 
 def steps(strings: Iterable[pb.Statement]) -> Iterator[Step]:
-    """Yield the steps of all strings: at least one for each."""
+    """Split SQL strings into steps. Each string yields at least one step."""
     for one in strings:
         parts = list(sqltext.split(one.sql)) or [""]
         given = one.parameters[0] if one.parameters else pb.Parameters()
@@ -120,7 +121,7 @@ def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterato
 
 
 class Nesting:
-    """The open transaction and savepoints of one request, by SQLite's rules."""
+    """Tracks the open transaction and the savepoints of one script, by SQLite's rules."""
 
     def __init__(self) -> None:
         self._began = False  # with BEGIN, not with a savepoint
@@ -133,7 +134,9 @@ class Nesting:
         return self._began or bool(self._savepoints)
 
     def apply(self, control: Control) -> pb.StatementError | None:
-        """Follow a control statement, or return SQLite's error for it and change nothing."""
+        """Apply a transaction control statement, or return SQLite's error for it and change
+        nothing.
+        """
         verb = control.verb
         if verb == "BEGIN":
             if self.is_open:

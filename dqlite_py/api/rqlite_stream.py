@@ -1,4 +1,4 @@
-"""A bidirectional call of the route table, used as a sequence of requests and responses."""
+"""An in-process client for a bidirectional route, used as a sequence of requests and responses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ENDED_EARLY: Final = "the server rolled the transaction back, and nothing was co
 
 
 class Stream:
-    """The client's end of a call that sends one response for each request."""
+    """The client side of a bidirectional call whose handler sends one response for each request."""
 
     def __init__(self) -> None:
         self._requests: asyncio.Queue[Any] = asyncio.Queue(1)  # None ends the call
@@ -58,7 +58,7 @@ class Stream:
 
 @asynccontextmanager
 async def opened(run: Run, path: str) -> AsyncIterator[Stream]:
-    """Start a call, and end it when the block is left."""
+    """Start a bidirectional call of the route at ``path``, and end the call when the block is left."""
     stream, failure = Stream(), None
     async with asyncio.TaskGroup() as tasks:
         handler = tasks.create_task(stream.serve(run, path))

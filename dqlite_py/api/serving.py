@@ -1,4 +1,4 @@
-"""The ports of a server: one for all that clients ask, and others for pages alone."""
+"""The listeners of a server: the client port with gRPC and HTTP, and the HTTP-only ports."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ if TYPE_CHECKING:
     from dqlite_py.http.h1 import Http1Protocol, TaskStarter
 
 REQUEST_OVERHEAD_BYTES = 512 * 1024  # etcd behaviour: added to the request limit on receipt
-CONNECTION_BYTES = 20 << 10  # of memory, measured for an idle HTTP/2 connection
-STREAM_QUEUE_BYTES = 16 * 1024  # thousands of watch streams may stand still at once
+CONNECTION_BYTES = 20 << 10  # measured memory use with HTTP/2
+STREAM_QUEUE_BYTES = 16 * 1024  # small, because thousands of watch streams may stall at once
 MOST_CONNECTIONS = 256
 SQL_PATHS = ("/dqlite.v1.SQL/", "/db/", "/boot")
 TLS_HANDSHAKE_TIMEOUT_S = 10.0
 
 
 class ClientServer:
-    """Serves every route by gRPC and everything else by ``web``.
+    """Serves the client port: the routes over gRPC, and all other requests through ``web``.
 
-    Methods that are not in the table are UNIMPLEMENTED. ``ended`` is told why the server ended a
-    connection, in a word.
+    Methods that are not in the route table are UNIMPLEMENTED. ``ended`` is called with a short
+    reason whenever the server closes a connection.
     """
 
     def __init__(
@@ -82,10 +82,11 @@ class ClientServer:
     async def start(
         self, endpoints: Sequence[Endpoint], tls: ssl.SSLContext | None, setting: str
     ) -> list[int]:
-        """Listen at every endpoint; return the ports, which differ if 0 was asked.
+        """Listen on every endpoint, and return the bound ports (which the system chooses for port
+        0).
 
-        ``tls`` serves the secure ones. Raises StartRefused, naming ``setting``, when an address
-        can not be had.
+        Secure endpoints use ``tls``. Raises StartRefused, naming the flag ``setting``, if an
+        address cannot be bound.
         """
         places = [(one.host, one.port) for one in endpoints if not one.is_unix]
         binds: list[Bind] = []
@@ -122,11 +123,11 @@ class ClientServer:
 
 
 def connection_limits(files: int, memory_bytes: int) -> ConnectionLimits:
-    """Return how many clients there may be where a process may have so many ``files`` open.
+    """Return the limits on client connections for a process that may open ``files`` descriptors.
 
-    A third at most is theirs: a replica that can not open its own stops, and a flood of connections
-    would stop one member after the other. Idle connections may also take only an eighth of
-    ``memory_bytes``.
+    Clients get at most a third of the descriptors. A replica that cannot open its own files stops,
+    so a connection flood would otherwise stop one member after another. Idle connections may also
+    take at most an eighth of ``memory_bytes``.
     """
     usual = ConnectionLimits()
     connections = min(usual.connections, files // 3, memory_bytes // 8 // CONNECTION_BYTES)
@@ -138,11 +139,11 @@ def connection_limits(files: int, memory_bytes: int) -> ConnectionLimits:
 
 
 class HttpServer:
-    """Serves ``handler`` over HTTP/1.1 on its own ports.
+    """Serves ``handler`` over HTTP/1.1 on ports without gRPC, such as the metrics port.
 
-    ``report`` is told (path, error) when the handler raises; the client gets a 500 without
-    details. A connection beyond MOST_CONNECTIONS takes the place of an idle one. ``setting`` is the
-    one that chose the ports; with ``reuse_port`` they have SO_REUSEPORT.
+    If the handler raises, ``report`` is called with the path and the error, and the client gets a
+    500 without details. Beyond MAX_HTTP_CONNECTIONS, a new connection evicts an idle one.
+    ``setting`` is the flag to name in errors, and ``reuse_port`` sets SO_REUSEPORT.
     """
 
     def __init__(
@@ -166,10 +167,11 @@ class HttpServer:
     async def start(
         self, addresses: Sequence[str], owner: TaskStarter, tls: ssl.SSLContext | None = None
     ) -> list[int]:
-        """Listen on every ``host:port``; return the ports, which differ if 0 was asked.
+        """Listen on every ``host:port``, and return the bound ports (which the system chooses for
+        port 0).
 
-        ``owner`` runs the connections' tasks; with ``tls`` they are encrypted. May be called again
-        for more addresses. Raises StartRefused when an address can not be had.
+        ``owner`` runs the connections' tasks, and ``tls`` encrypts the connections. The method may
+        be called again for more addresses. Raises StartRefused if an address cannot be bound.
         """
         ports = []
         loop = asyncio.get_running_loop()
@@ -197,7 +199,7 @@ class HttpServer:
         return ports
 
     async def stop(self) -> None:
-        """Stop listening and close all connections, also those whose handshake is under way."""
+        """Stop listening and close all connections, including those still in the TLS handshake."""
         self._stopped = True
         for server in self._servers:
             server.close()
@@ -206,21 +208,26 @@ class HttpServer:
         self._servers.clear()
 
     def _protocol(self, owner: TaskStarter, secure: bool) -> Http1Protocol:
-        from dqlite_py.http.h1 import Http1Protocol  # half a megabyte, for the first connection
+        from dqlite_py.http.h1 import Http1Protocol  # imported late: it takes 0.5 MB of memory
 
         return Http1Protocol(
             self._handler, self._limits, owner, self._report, secure=secure, observer=self
         )
 
     def admit(self, protocol: Http1Protocol) -> bool:
-        """Take a connection in unless all others are at work, or the server has stopped."""
+        """Register a new connection.
+
+        Return False if the server has stopped, or is full of busy connections.
+        """
         if self._stopped or (len(self._open) >= MOST_CONNECTIONS and not self._made_room()):
             return False
         self._open[protocol] = None
         return True
 
     def _made_room(self) -> bool:
-        """End the oldest connection that has asked for nothing, else the one idle for longest."""
+        """Close the oldest connection that never sent a request, or else the longest idle; return
+        whether one was closed.
+        """
         quiet = next((one for one in self._open if not one.asked), None)
         idle = [(one.idle_since_s, one) for one in self._open if one.idle_since_s is not None]
         if quiet is None and not idle:
@@ -232,13 +239,13 @@ class HttpServer:
 
     # --- Http1Observer -------------------------------------------------------------------------
     def answered(self, status: int) -> None:
-        """Not counted: these ports are for metrics, not their subject."""
+        """Do nothing: responses on the HTTP-only ports are not counted in the metrics."""
 
     def cut(self, reason: str) -> None:
-        """Not counted either."""
+        """Do nothing: aborted connections on the HTTP-only ports are not counted in the metrics."""
 
     def closed(self, protocol: Http1Protocol) -> None:
-        """Forget a connection."""
+        """Remove a closed connection from the set of open ones."""
         self._open.pop(protocol, None)
 
 
@@ -248,7 +255,9 @@ def _place(address: str) -> tuple[str, int]:
 
 
 class _Counted(asyncio.Protocol):
-    """Hands a new connection to its protocol, or closes it."""
+    """Passes a new connection to its HTTP protocol if the server admits it, and aborts it
+    otherwise.
+    """
 
     def __init__(self, server: HttpServer, protocol: Http1Protocol) -> None:
         self._server = server

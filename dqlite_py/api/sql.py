@@ -1,4 +1,4 @@
-"""SQL on the databases beside etcd's (dqlite.v1.SQL)."""
+"""Routes of dqlite.v1.SQL: statements, transactions and the administration of user databases."""
 
 from __future__ import annotations
 
@@ -42,7 +42,11 @@ _REVOKED_IN_COMMIT: Final = (
 
 
 class _SqlCalls:
-    """Handlers. They end streams whose permission is revoked, and redact write-only responses."""
+    """Handlers of the SQL service.
+
+    They end a stream whose permission is revoked, and redact responses to users who may write but
+    not read.
+    """
 
     def __init__(self, service: SqlService, as_caller: AsCaller) -> None:
         self._service = service
@@ -53,7 +57,8 @@ class _SqlCalls:
         if call.caller is not None and self._is_write_only(call.caller, request.database):
             failed = [response.error] if response.HasField("error") else []
             redact([*failed, *response.refused], request.statements)
-            for result in response.results:  # saved under an idempotency key, for a reader
+            # An idempotency key may replay the rows saved for a reader.
+            for result in response.results:
                 del result.rows[:], result.columns[:]
         return response
 
@@ -67,7 +72,10 @@ class _SqlCalls:
         return pb.InterruptResponse()
 
     async def query(self, request: pb.QueryRequest, send: Send, call: Call) -> None:
-        """Send the pieces as fast as the client reads them. Raises NotRead after a minute."""
+        """Stream a query's result as fast as the client reads it.
+
+        Raises NotRead if the client stalls.
+        """
         await self._as_caller(call, partial(self._query, request, send))
 
     async def _query(self, request: pb.QueryRequest, send: Send, caller: Caller | None) -> None:
@@ -94,7 +102,7 @@ class _SqlCalls:
     async def transact(
         self, requests: AsyncIterator[pb.TransactRequest], send: Send, call: Call
     ) -> None:
-        """Answer each request in order, until the transaction is over or the client has gone."""
+        """Respond to each request in order, until the transaction ends or the client disconnects."""
         conversation, database = self._service.conversation(), ""
 
         async def step(request: pb.TransactRequest, caller: Caller | None) -> pb.TransactResponse:
@@ -116,7 +124,10 @@ class _SqlCalls:
             await conversation.give_up()
 
     async def backup(self, request: pb.BackupRequest, send: Send, call: Call) -> None:
-        """Send the file in pieces, its SHA-256 with the last. Raises NotRead after a minute."""
+        """Stream a database file in chunks, with its SHA-256 in the last.
+
+        Raises NotRead if the client stalls.
+        """
         book, require = self._service.book, partial(require_read, database=request.database)
 
         async def download(caller: Caller | None) -> None:
@@ -141,7 +152,7 @@ class _SqlCalls:
     async def restore(
         self, requests: AsyncIterator[pb.RestoreRequest], send: Send, call: Call
     ) -> None:
-        """Respond to each request in order, until the restore has ended or the client has gone."""
+        """Respond to each request in order, until the restore ends or the client disconnects."""
         upload, book = self._service.restores.upload(), self._service.book
         is_committing = False
 
@@ -191,7 +202,11 @@ class _SqlCalls:
 
 
 def owned(service: SqlService, audit: AuditLog) -> dict[str, Route]:
-    """Return the routes for the program that this member runs in: calls say who makes them."""
+    """Return the SQL routes for the program that embeds this member.
+
+    They bypass the access gate and trust ``Call.caller``, but administrative calls are still
+    audited.
+    """
 
     async def as_said(call: Call, work: Callable[[Caller | None], Awaitable[Any]], /) -> Any:
         return await work(call.caller)
@@ -205,9 +220,10 @@ def owned(service: SqlService, audit: AuditLog) -> dict[str, Route]:
 
 
 def routes(service: SqlService, as_caller: AsCaller) -> list[Route]:
-    """Return the routes of dqlite.v1.SQL; streams are judged by the service (``as_caller``)."""
+    """Return the routes of dqlite.v1.SQL. Streaming handlers authenticate through ``as_caller``."""
     calls = _SqlCalls(service, as_caller)
-    # The service judges the request of a stream itself, perhaps more than once.
+    # Streams are PUBLIC at the gate, because the service authorizes them itself, perhaps
+    # repeatedly.
     return [
         route(_SQL + "Execute", calls.execute, Access.JUDGED),
         route(_SQL + "Interrupt", calls.interrupt, Access.JUDGED),

@@ -1,7 +1,8 @@
-"""The one table from errors to gRPC status codes and etcd's exact texts.
+"""The table that maps errors to gRPC status codes and etcd's exact messages.
 
-Clients compare the text as well as the code. UNAVAILABLE means to a client that the outcome is
-unknown, so a request that certainly had no effect gets it only where etcd itself does so.
+Clients compare the message as well as the code. To a client, UNAVAILABLE means that the outcome is
+unknown. A request that certainly had no effect therefore gets UNAVAILABLE only where etcd does the
+same.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ STATUS: dict[type[errors.DqliteError], tuple[Code, str]] = {
         Code.UNKNOWN,  # etcd behaviour
         "etcdserver: request timed out, leader transfer took too long",
     ),
-    # the cluster can not serve now
+    # the cluster cannot serve requests now
     errors.NoLeader: (Code.UNAVAILABLE, "etcdserver: no leader"),
     errors.PeerUnreachable: (Code.UNAVAILABLE, "etcdserver: no leader"),
     errors.ReadInterrupted: (Code.UNAVAILABLE, "etcdserver: request timed out"),
@@ -43,7 +44,8 @@ STATUS: dict[type[errors.DqliteError], tuple[Code, str]] = {
     ),
     errors.NoSpace: (Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
     errors.CorruptCluster: (Code.DATA_LOSS, "etcdserver: corrupt cluster"),
-    errors.CorruptFile: (  # the log names the file, and the server ends if nobody has a whole one
+    # The log names the file. The server stops if no member has an intact copy.
+    errors.CorruptFile: (
         Code.DATA_LOSS,
         "dqlite: a file is damaged: docs/recovery.md says what to do, under 'A damaged page'",
     ),
@@ -52,7 +54,7 @@ STATUS: dict[type[errors.DqliteError], tuple[Code, str]] = {
         Code.FAILED_PRECONDITION,
         "etcdserver: rpc not supported for learner",
     ),
-    # databases beside etcd's
+    # user databases
     errors.DatabaseNotFound: (Code.NOT_FOUND, "dqlite: no such database"),
     errors.DatabaseExists: (Code.ALREADY_EXISTS, "dqlite: the database exists already"),
     errors.InvalidDatabaseName: (
@@ -250,10 +252,10 @@ INTERNAL = (Code.INTERNAL, "internal error")
 
 
 def status_of(error: BaseException) -> tuple[Code, str]:
-    """Return the code and text for an error raised by a handler.
+    """Return the gRPC code and message for an error that a handler raised.
 
-    The nearest class in the table decides; an error that has none is INTERNAL and its details are
-    not told to the client. ``Refused`` says itself what it is.
+    The error's nearest base class in the table decides. An error with no entry is INTERNAL, and the
+    client gets no details. A ``Refused`` carries its own code and message.
     """
     if isinstance(error, Refused):
         return error.code, error.text
@@ -265,7 +267,9 @@ def status_of(error: BaseException) -> tuple[Code, str]:
 
 
 def in_go(code: Code) -> str:
-    """Return a code as gRPC for Go spells it, and so etcd's dashboards: OK, NotFound, Canceled."""
+    """Return a status code's name as grpc-go and etcd's dashboards spell it: OK, NotFound,
+    Canceled.
+    """
     if code is Code.CANCELLED:
         return "Canceled"
     return code.name if code is Code.OK else code.name.title().replace("_", "")

@@ -1,4 +1,4 @@
-"""etcdserverpb.Watch: one stream that carries many watchers."""
+"""The route of etcdserverpb.Watch, whose one stream carries many watchers."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.hub import WatchHub
 from dqlite_py.watch.stream import nothing_refused
 
-NO_KEY = b"\x00"  # etcd behaviour: what an empty key means to a watch
+NO_KEY = b"\x00"  # etcd treats an empty key in a watch as this key
 
 
 def routes(hub: WatchHub, judge_of: Callable[[Call], WatchJudge] | None = None) -> list[Route]:
-    """Return the route of the Watch service; what is sent is bytes already serialised.
+    """Return the route of the Watch service, which sends responses that are already serialized.
 
-    ``judge_of`` returns who judges the watchers of a call; without it everybody may watch.
+    ``make_authorizer`` creates the permission check for a stream. Without it, every watch is
+    allowed.
     """
 
     async def watch(requests: AsyncIterator[rpc.WatchRequest], send: Send, call: Call) -> None:
@@ -33,7 +34,7 @@ def routes(hub: WatchHub, judge_of: Callable[[Call], WatchJudge] | None = None) 
 
 
 class _Judged:
-    """The requests of a stream, each judged before it is handed on."""
+    """The requests of a watch stream; each create request is authorized before it is passed on."""
 
     def __init__(self, requests: AsyncIterator[rpc.WatchRequest], judge: WatchJudge) -> None:
         self._requests = requests
@@ -50,10 +51,10 @@ class _Judged:
 
 
 class WatchJudge:
-    """Judges the watchers of one stream, which are all one client's.
+    """Checks the permissions of the watchers on one stream, which all belong to one client.
 
-    A new watcher is judged by the token as it is then. Later only what its user may read counts:
-    tokens end all the time, and a watch is not a new request.
+    A new watcher needs a token that is valid at that time. Afterwards only the user's read
+    permission matters, because tokens expire routinely and a running watch is not a new request.
     """
 
     def __init__(self, gate: Gate, call: Call) -> None:
@@ -65,7 +66,7 @@ class WatchJudge:
         self._reason = ""
 
     async def ask(self, request: rpc.WatchCreateRequest) -> None:
-        """Find out whether ``request`` may be served, before it is."""
+        """Authenticate and authorize a new watcher, and store the verdict for ``denial_reason``."""
 
         async def judge(caller: Caller | None) -> None:
             if caller is not None:
@@ -82,10 +83,11 @@ class WatchJudge:
             self._reason = _told(refusal)
 
     def refusal(self, request: rpc.WatchCreateRequest) -> str:
-        """Return why a watcher may not be, in etcd's words; nothing if it may.
+        """Return etcd's message for why a watcher is not permitted, or an empty string if it is.
 
-        Whatever the latest request was told when it came, it is judged again: it may have waited
-        until the client read, and nobody judges a watcher that does not exist yet.
+        A request that ``authorize`` accepted is checked again. It may have waited for a slow
+        client, and a permission change during that wait would otherwise go unnoticed, because the
+        watcher did not exist yet.
         """
         if request is self._asked and self._reason:
             return self._reason

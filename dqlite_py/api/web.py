@@ -1,4 +1,6 @@
-"""What the server answers to requests that are not gRPC: pages for operators, and the gateway."""
+"""Routing of the HTTP requests that are not gRPC: operator pages, the JSON gateway and SQL over
+HTTP.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +16,9 @@ JSON = "application/json"
 ANY_ORIGIN = ("*",)
 ANY_HOST = ("*",)
 NOT_MEANT = "this server has no such name: use TLS, or add the name to --host-whitelist"
-PAGE_BODY_BYTES = 64 * 1024  # pages want none, but a client may send one
+PAGE_BODY_BYTES = 64 * 1024  # pages need no body, but a client may send one
 
-# etcd's, to the letter: browsers compare them with what a script wants to send.
+# Exactly etcd's values, because browsers compare them with what a script wants to send.
 CORS_METHODS = "POST, GET, OPTIONS, PUT, DELETE"
 CORS_HEADERS = "accept, content-type, authorization"
 
@@ -26,7 +28,7 @@ Query = Mapping[str, Sequence[str]]
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a page says."""
+    """The complete HTTP response of a simple page, such as /health."""
 
     body: bytes
     status: int = 200
@@ -38,22 +40,25 @@ Page = Callable[[Query], Awaitable[Answer]]
 
 
 class PathHandler(Protocol):
-    """Answers whatever is below some paths, such as the JSON gateway."""
+    """An HTTP handler that owns a set of URL paths, such as the JSON gateway."""
 
     def serves(self, path: str) -> bool:
-        """Whether requests for ``path`` are its business."""
+        """Return whether this handler serves requests for ``path``."""
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Answer one of them."""
+        """Serve one request for a path that ``serves`` accepted."""
 
 
 class WebApp:
-    """The ``WebHandler`` of a port: each page answers GET and HEAD of one path exactly.
+    """The ``WebHandler`` of a port, which routes each request to a path handler or a page.
 
-    ``origins`` are the web origins whose scripts may read the answers ("*": any; etcd's --cors);
-    without any, as on a port for metrics only, nothing is said about them. ``hosts`` are the names
-    that a request in the clear may be for ("*": any; etcd's --host-whitelist), a defence against
-    DNS rebinding. A page that raises is answered as the server does for any handler.
+    A page serves GET and HEAD for one exact path. An error that a page raises propagates to the
+    HTTP server.
+
+    ``origins`` are the web origins whose scripts may read responses (etcd's --cors; "*" is any). If
+    it is empty, as on the metrics port, no CORS headers are sent. ``hosts`` are the host names that
+    a request without TLS may address (etcd's --host-whitelist; "*" is any), as a defence against
+    DNS rebinding.
     """
 
     def __init__(
@@ -71,7 +76,7 @@ class WebApp:
         self._hosts = frozenset(hosts)
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Answer one request; see ``WebHandler``."""
+        """Serve one HTTP request; see ``WebHandler``."""
         if not request.secure and not self._is_meant(request):
             await request.read(PAGE_BODY_BYTES)
             await send(response, refusal(421, NOT_MEANT))
@@ -85,7 +90,8 @@ class WebApp:
             if handler.serves(request.path):
                 await handler(request, response)
                 return
-        await request.read(PAGE_BODY_BYTES)  # so that no answer overtakes its request
+        # So that the response does not precede the end of the request.
+        await request.read(PAGE_BODY_BYTES)
         await send(response, await self._page(request))
 
     async def _page(self, request: WebRequest) -> Answer:
@@ -97,7 +103,7 @@ class WebApp:
         return await page(parse_qs(request.query, keep_blank_values=True))
 
     def _is_meant(self, request: WebRequest) -> bool:
-        """Tell whether the request names this server by one of ``hosts``."""
+        """Return whether the request's Host header is one of the allowed ``hosts``."""
         if "*" in self._hosts:
             return True
         host, _, port = request.headers.get("host", "").rpartition(":")
@@ -117,7 +123,7 @@ class WebApp:
 
 
 class _WithHeaders:
-    """A response whose every answer has some headers more."""
+    """Wraps an HTTP response to add headers when the response starts."""
 
     def __init__(self, response: WebResponse, headers: Headers) -> None:
         self._response = response
@@ -131,13 +137,13 @@ class _WithHeaders:
 
 
 def refusal(status: int, text: str, *headers: tuple[str, str]) -> Answer:
-    """Return an error in plain text, as etcd's pages and gateway word theirs."""
+    """Return a plain-text error response in the format of etcd's pages."""
     more = (("x-content-type-options", "nosniff"), *headers)
     return Answer(f"{text}\n".encode(), status, PLAIN_TEXT, more)
 
 
 async def send(response: WebResponse, answer: Answer) -> None:
-    """Send a whole answer."""
+    """Send a page's status, headers and body."""
     headers = [("content-type", answer.content_type), *answer.headers]
     await response.start(answer.status, headers, body_bytes=len(answer.body))
     await response.write(answer.body)

@@ -1,7 +1,7 @@
-"""Who asks over plain HTTP: a name and a password, a token, or a certificate.
+"""Authentication of HTTP requests by password, token or client certificate.
 
-And whether a web page asks that has no business here: browsers send what a page wants, with the
-password or certificate that they keep, whatever site it is from.
+This module also rejects cross-origin requests. A browser attaches its stored password or
+certificate to any request that a page makes, whichever site the page came from.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.system.audit import Outcome
 
 BASIC = "basic "
-MOST_LOGINS = 1000  # that are remembered
+MOST_LOGINS = 1000
 FOREIGN = "a page of another site may not ask here: name its origin in --cors"
 UNKNOWN_NAME = (
     "in a browser this server has to be called by its address, or by a name that it knows:"
@@ -36,49 +36,53 @@ UNKNOWN_NAME = (
 
 
 class _Login:
-    """A token that a name and a password have brought."""
+    """The token that was issued for one user name and password."""
 
     def __init__(self) -> None:
         self.token = ""
-        self.turn = asyncio.Lock()  # to look at a password takes long, so once for all that wait
+        self.turn = asyncio.Lock()  # hashing is slow, so concurrent requests share one login
 
 
 class WebCallers:
-    """Makes calls of requests, so that the gate of the route table finds out who makes them.
+    """Turns an HTTP request's credentials into a ``Call`` that the access gate can authenticate.
 
-    Passwords are looked at once and then known by a digest under a key of this process.
+    A password is verified once. Its token is then cached under an HMAC of the credentials, with a
+    key that is private to this process.
     """
 
     def __init__(
         self, users: AuthService, origins: Collection[str], hosts: Collection[str] = ()
     ) -> None:
-        """``origins`` are those whose pages may ask; "*" stands for none of them.
+        """``origins`` are the other sites whose pages may send requests; "*" allows only gateway
+        reads.
 
-        ``hosts`` are the names of this server, in small letters.
+        ``hosts`` are this server's host names, in lower case.
         """
         self.users = users
         self._origins = frozenset(origins) - {"*"}
         self._any_origin_reads = "*" in origins
         self._hosts = frozenset(hosts) | {"localhost"}
         self._key = secrets.token_bytes(32)
-        self._logins: dict[bytes, _Login] = {}  # the latest last
+        self._logins: dict[bytes, _Login] = {}  # least recently used first
         # Unverified credentials stay apart, so that wrong ones cannot evict a login. An entry lasts
         # as long as a request waits for it.
         self._pending: WeakValueDictionary[bytes, _Login] = WeakValueDictionary()
 
     def refuse_foreign(self, request: WebRequest) -> None:
-        """Raise Refused if a page of another site asks, or may be behind what a browser asks."""
+        """Raise Refused if the request comes, or may come, from a web page of another site."""
         headers, why = request.headers, ""
         origin = headers.get("origin", "")
         if origin:
             if origin not in self._origins and not self._is_own(request, origin):
-                # It may be this server's own page, under a name that it does not know.
+                # This may be the server's own page, under a host name that the server does not
+                # know.
                 is_same = origin == f"http://{headers.get('host', '')}"
                 why = UNKNOWN_NAME if is_same else FOREIGN
         elif request.method not in {"GET", "HEAD"}:
             if headers.get("sec-fetch-site", "none") not in {"none", "same-origin"}:
                 why = FOREIGN
-        # A link of any page may be followed: it changes nothing, and that page sees nothing.
+        # Following a link from any page is allowed: a GET changes nothing, and that page cannot
+        # read the response.
         elif "accept-language" in headers and self._may_be_led_here(request):
             why = UNKNOWN_NAME
         if why:
@@ -89,10 +93,11 @@ class WebCallers:
             raise Refused(Code.PERMISSION_DENIED, why)
 
     def check_gateway_origin(self, request: WebRequest, *, only_reads: bool) -> None:
-        """Apply ``refuse_foreign`` to a request for etcd's JSON gateway, with two exceptions.
+        """Apply ``reject_cross_origin`` to a request for etcd's JSON gateway, with two exceptions.
 
         As in etcd, any page may read while --cors is "*", and may send any request over TLS. The
-        latter does not hold with a client certificate, which a browser presents for every page.
+        second exception does not apply with a client certificate, which a browser presents for
+        every page.
         """
         if request.secure and request.certificate_name is None:
             return
@@ -100,12 +105,13 @@ class WebCallers:
             self.refuse_foreign(request)
 
     def _may_be_led_here(self, request: WebRequest) -> bool:
-        """Tell whether a browser may take our answer for one of somebody else's site.
+        """Return whether a browser may treat our response as coming from another site (DNS
+        rebinding).
 
-        It says where the page that asks is from (Origin, Sec-Fetch-Site), but not when a page reads
-        from its own site in the clear. Every browser sends Accept-Language then, which no page can
-        prevent, and nothing that begins with Sec-, which no page can add. Of other programs hardly
-        one sends it.
+        A browser normally names the requesting page's site in Origin or Sec-Fetch-Site, but not
+        when a page reads from its own site without TLS. Such a request always has Accept-Language,
+        which a page cannot remove, and no Sec- header, which a page cannot add. Few other programs
+        send Accept-Language.
         """
         if request.secure or "sec-fetch-mode" in request.headers:
             return False
@@ -113,19 +119,22 @@ class WebCallers:
             host = urlsplit(f"//{request.headers.get('host', '')}").hostname or ""
         except ValueError:
             return True
-        # Pages of an origin in --cors may ask, if they are here as well.
+        # A host whose origin is listed in --cors is trusted too.
         origin = f"http://{request.headers.get('host', '')}"
         return not self._is_ours(host) and origin not in self._origins
 
     def _is_ours(self, host: str) -> bool:
-        """Tell whether nobody else can let this name or address stand for this server."""
+        """Return whether ``host`` is an IP address or a configured name, which an attacker cannot
+        rebind.
+        """
         return host in self._hosts or _is_address(host)
 
     def _is_own(self, request: WebRequest, origin: str) -> bool:
-        """Tell whether a page of this origin came from this server.
+        """Return whether a page with this origin was served by this server.
 
-        Whoever owns a name can let it stand for our address once a browser has their page (DNS
-        rebinding). They can not for an address, nor where a certificate has to bear the name.
+        The owner of a domain can point it at our address after a browser has loaded their page (DNS
+        rebinding). That is not possible with an IP address, or with TLS, where the certificate must
+        match the name.
         """
         try:
             said = urlsplit(origin)
@@ -137,14 +146,17 @@ class WebCallers:
         return said.scheme == "https" or self._is_ours(host)
 
     async def call(self, request: WebRequest, remaining_s: float | None = None) -> Call:
-        """Return the call that a request makes; raise what ``AuthService.authenticate`` does."""
+        """Build a ``Call`` with the request's credentials, exchanging a password for a token.
+
+        Raises the errors of ``AuthService.authenticate``.
+        """
         said = request.headers.get("authorization", "")
         metadata: dict[str, str | bytes] = {}
         if said[: len(BASIC)].lower() != BASIC:
             if said:
                 metadata["authorization"] = said
         elif not self.users.book.is_off:
-            with suppress(AuthNotEnabled):  # any more
+            with suppress(AuthNotEnabled):  # it has just been disabled
                 metadata["authorization"] = await self._token(
                     said[len(BASIC) :].strip(), request.client
                 )
@@ -157,7 +169,7 @@ class WebCallers:
         return None
 
     def forget(self, request: WebRequest) -> bool:
-        """Log who asks in anew the next time; False if the request has no password to do so."""
+        """Drop the cached token for the request's password, and return whether there was one."""
         said = request.headers.get("authorization", "")
         digest = self._digest(said[len(BASIC) :].strip())
         return said[: len(BASIC)].lower() == BASIC and self._logins.pop(digest, None) is not None
@@ -187,7 +199,8 @@ class WebCallers:
             caller = await self.users.caller({"authorization": token}, None)
         except InvalidAuthToken:
             return False
-        # A signed token is of its time: after a change of users there has to be another.
+        # A signed token embeds the auth revision, so it must be replaced after users or roles
+        # change.
         return caller is not None and caller.revision >= (await self.users.book.known()).revision
 
 
@@ -200,7 +213,7 @@ def _is_address(host: str) -> bool:
 
 
 def _named(credentials: str) -> tuple[str, str]:
-    """Return name and password of Basic credentials (RFC 7617)."""
+    """Return the user name and password of Basic credentials (RFC 7617)."""
     try:
         name, colon, password = base64.b64decode(credentials, validate=True).decode().partition(":")
     except ValueError:
