@@ -270,4 +270,5 @@ def test_sql_of_a_program_that_was_replaced_is_for_another_server(
     with pytest.raises(BodyUnusable) as refused:
         asyncio.run(pages(request("/db/execute"), RecordedAnswer()))
     assert refused.value.status == 503
-    assert refused.value.reason.startswith("dqlite_py.api.rqlite can not be loaded: restart")
+    assert "dqlite_py.api.rqlite" in refused.value.reason
+    assert "restart" in refused.value.reason

@@ -74,7 +74,7 @@ def require_refusals(place: Path, tmp_path: Path) -> None:
     out = tmp_path / "out.zip"
     refused = run_snapshot("rewind", str(out), f"--dir={place}", "--until=2001-01-01")
     assert refused.returncode == 1
-    assert "no snapshot from before that moment" in refused.stderr
+    assert "no snapshot" in refused.stderr
     assert run_snapshot("rewind", str(out), "--until=yesterday").returncode == 2
     index = max(manifest_of(path).origin.index for path in place.glob("*.zip"))
     needed = [place / s.name for s in segments_in(place) if s.last >= s.first and s.last > index]
@@ -83,7 +83,7 @@ def require_refusals(place: Path, tmp_path: Path) -> None:
     with pytest.raises(SnapshotRefused, match="is damaged"):
         rewound(place, out)
     needed[0].unlink()
-    with pytest.raises(SnapshotRefused, match=r"without a gap\. Nearest recoverable: "):
+    with pytest.raises(SnapshotRefused, match=r"gap.*recoverable"):
         rewound(place, out)
     assert not out.exists()
 

@@ -47,7 +47,7 @@ def test_a_time_that_was_repeated_after_an_idle_period_is_refused(tmp_path: Path
     builder.add(write(BASE + 2, 2020, is_stepped=True))  # the clocks went back by 30 s
     builder.confirm(sample(samples, BASE + 2, 2060, steps=1))
     place = archived(tmp_path, builder)
-    with pytest.raises(SnapshotRefused, match="showed that time twice"):
+    with pytest.raises(SnapshotRefused, match="--revision"):
         rewound(place, out, Target(2030.0))
     assert rewound(place, out, Target(2010.0)).origin.index == BASE + 1
     assert rewound(place, out, Target(2055.0)).origin.index == BASE + 2

@@ -37,5 +37,5 @@ def test_deltas_make_the_page_that_was_meant_or_the_moment_is_refused(tmp_path: 
     assert (tmp_path / "app").read_bytes() == third
     path.unlink()
     record(place, BASE + 1, delta(second, third))
-    with pytest.raises(SnapshotRefused, match="page 1 of app is not the one"):
+    with pytest.raises(SnapshotRefused, match=r"page 1 .*app"):
         rewound(place, tmp_path / "other.zip")

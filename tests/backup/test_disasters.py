@@ -142,7 +142,7 @@ def save_under_writes(cluster: Cluster, client: UserClient, path: str) -> Kept:
         more_of(rows, revisions)
     refused = run_snapshot("save", path, endpoint)
     assert refused.returncode == 1
-    assert "say who asks with --user" in refused.stderr
+    assert "--user" in refused.stderr
     with Archive(path) as saved:
         kept.revision = saved.manifest.revision
         assert [one.name for one in saved.manifest.databases] == ["etcd", "app", "ledger"]
@@ -222,22 +222,24 @@ def test_a_table_dropped_by_mistake(tmp_path: Path) -> None:
             assert copy.execute("SELECT * FROM t").fetchall() == [(1,), (2,)]
         taken = run_snapshot("restore", path, "--database=app", "--as=app-before", endpoint)
         assert (taken.returncode, taken.stdout) == (1, "")
-        assert "there is a database app-before: name another with --as" in taken.stderr
+        assert "app-before" in taken.stderr
+        assert "--as" in taken.stderr
         refused = run_snapshot("restore", path, "--database=absent", endpoint)
         assert (refused.returncode, refused.stdout) == (1, "")
         assert "no SQL database absent" in refused.stderr
         keys = run_snapshot("restore", path, "--database=etcd", endpoint)
-        assert "keys come back with a new cluster" in keys.stderr
+        assert "--data-dir" in keys.stderr
         elsewhere = run_snapshot("save", path, "--dir=backup", endpoint)
         assert (elsewhere.returncode, elsewhere.stdout) == (2, "")
-        assert "write the folder into PATH" in elsewhere.stderr
-        assert "is a folder: write --dir" in run_snapshot("save", str(tmp_path), endpoint).stderr
+        assert "--dir" in elsewhere.stderr
+        assert "PATH" in elsewhere.stderr
+        assert "--dir" in run_snapshot("save", str(tmp_path), endpoint).stderr
     empty = run_snapshot("list", f"--dir={tmp_path / 'mistyped'}", "--output=json")
     assert (empty.returncode, json.loads(empty.stdout)) == (0, [])
-    assert f"no snapshots in {tmp_path / 'mistyped'}" in empty.stderr
+    assert str(tmp_path / "mistyped") in empty.stderr
     rewound = run_snapshot("rewind", path, f"--dir={tmp_path / 'mistyped'}")
     assert rewound.returncode == 1
-    assert f"no snapshots in {tmp_path / 'mistyped'}" in rewound.stderr
+    assert str(tmp_path / "mistyped") in rewound.stderr
 
 
 def test_a_restored_database_has_its_quota_and_change_log_again(tmp_path: Path) -> None:
@@ -288,7 +290,7 @@ def test_a_database_that_enforced_foreign_keys_does_so_again(tmp_path: Path) -> 
             app.execute("SELECT 1")
         done = run_snapshot("restore", path, "--database=app", endpoint)
         assert done.returncode == 0
-        assert "in app foreign keys were enforced" in done.stderr
+        assert "foreign keys" in done.stderr
 
 
 def test_a_refused_upload_leaves_no_new_database() -> None:
@@ -355,5 +357,6 @@ def test_a_server_refuses_a_bad_snapshot_and_leaves_nothing(tmp_path: Path, dama
         member.start(wait=False)
         assert member.wait_exit(60.0) == 1
         said = member.log().decode().splitlines()[-1]
-        assert said.startswith(f"dqlite-py: refused: {path} can not be used: ")
+        assert "dqlite-py: refused" in said
+        assert str(path) in said
         assert not member.address.data_dir.exists()

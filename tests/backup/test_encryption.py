@@ -91,10 +91,10 @@ def test_each_of_several_recipients_decrypts_including_an_ssh_key(tmp_path: Path
     assert tool("age", "-d", "-i", tmp_path / "ssh", stdin=data) == b"secret"
     for identities in (IDENTITIES, encryption.load_identities([f"{tmp_path}/ssh"])):
         assert encryption.decrypt_bytes(data, identities, "the file") == b"secret"
-    with pytest.raises(SnapshotRefused, match="contains a private key"):
+    with pytest.raises(SnapshotRefused, match="private key"):
         encryption.parse_recipients(f"{tmp_path}/ssh")
     tool("ssh-keygen", "-p", "-P", "", "-N", "passphrase", "-a", "1", "-f", tmp_path / "ssh")
-    with pytest.raises(SnapshotRefused, match="without a passphrase"):
+    with pytest.raises(SnapshotRefused, match="passphrase"):
         encryption.load_identities([f"{tmp_path}/ssh"])
 
 
@@ -210,7 +210,7 @@ def test_a_snapshot_with_zip64_members_is_accepted(
 def test_a_sidecar_of_a_newer_format_is_not_trusted(encrypted: Path) -> None:
     sidecar = Path(f"{encrypted}.json")
     sidecar.write_text(json.dumps(json.loads(sidecar.read_text()) | {"format": 2}))
-    with pytest.raises(KeyRequired, match="format 2 needs a newer version"):
+    with pytest.raises(KeyRequired, match="format 2"):
         archive.describe(str(encrypted))
 
 

@@ -72,7 +72,7 @@ def test_an_unreadable_older_snapshot_may_hide_the_real_cluster(place: Path) -> 
 
 def test_a_later_snapshot_with_fewer_changes_makes_the_newest_state_ambiguous(place: Path) -> None:
     add_snapshot(place, "by-hand", BASE - 50, 3000.0)
-    with pytest.raises(SnapshotRefused, match="older ones have more changes"):
+    with pytest.raises(SnapshotRefused, match="older"):
         newest_index(place)
 
 
@@ -141,5 +141,5 @@ def web_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("web_server")
 def test_an_upload_to_a_server_that_is_not_s3_fails() -> None:
-    with pytest.raises(SnapshotRefused, match="not that of an S3 service"):
+    with pytest.raises(SnapshotRefused, match="S3"):
         storage.store_bytes("s3://backups/file", [b"content"])

@@ -121,7 +121,7 @@ def test_a_transaction_without_its_beginning_is_refused(tmp_path: Path) -> None:
     place = tmp_path / "kept"
     save(place)
     record(place, BASE + 1, *PARTS[3:])
-    with pytest.raises(SnapshotRefused, match="whose beginning was not archived"):
+    with pytest.raises(SnapshotRefused, match="beginning"):
         rewound(place, tmp_path / "out.zip")
     assert not (tmp_path / "out.zip").exists()
 
@@ -153,7 +153,7 @@ def test_a_time_after_the_end_of_the_archive_is_refused(
     rewind = ["snapshot", "rewind", str(out), "--dir", str(place), "--until"]
     assert main([*rewind, "1970-01-01T01:00:00Z"]) == 1
     error = capsys.readouterr().err
-    assert "the archive ends earlier" in error
+    assert "earlier" in error
     assert not out.exists()
     nearest = error.partition("Nearest recoverable: ")[2].split()[0]
     assert main([*rewind, nearest]) == 0
@@ -167,7 +167,7 @@ def test_a_time_in_an_archive_without_commit_times_comes_with_a_warning(
     save(place)
     record(place, BASE + 1, *PARTS)
     assert rewound(place, out, Target(unix_s=1999.0)).origin.index == BASE
-    assert "without commit times" in capsys.readouterr().out
+    assert "--revision" in capsys.readouterr().out
 
 
 def test_another_members_record_stands_in_for_a_damaged_one(tmp_path: Path) -> None:

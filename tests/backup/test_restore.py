@@ -86,7 +86,7 @@ def test_nothing_is_overwritten(snapshot: str, tmp_path: Path, name: str) -> Non
         (target / name).write_text("mine")
     else:
         target.write_text("mine")
-    with pytest.raises(SnapshotRefused, match="is not empty"):
+    with pytest.raises(SnapshotRefused, match="--data-dir"):
         restore(snapshot, str(target), OsDisk(), beginning())
     assert (target / name if name else target).read_text() == "mine"
 

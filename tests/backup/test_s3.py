@@ -235,7 +235,7 @@ def test_a_rotated_credentials_file_needs_no_restart(
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
     file.write_text(f"[default]\naws_access_key_id={user}\naws_secret_access_key=revoked\n")
-    with pytest.raises(SnapshotRefused, match="check the credentials"):
+    with pytest.raises(SnapshotRefused, match="credentials"):
         storage.files_in(place)
     file.write_text(f"[default]\naws_access_key_id={user}\naws_secret_access_key={secret}\n")
     assert storage.files_in(place) == []

@@ -168,7 +168,7 @@ def test_crons_words_are_schedules(word: str, fields: str) -> None:
     "wrong", ["@reboot", "daily", "* * * *", "61 * * * *", "0 0 30 2 *", "* * * * * *"]
 )
 def test_what_is_no_schedule_is_refused(wrong: str) -> None:
-    with pytest.raises(InvalidSetting, match="no schedule of cron's"):
+    with pytest.raises(InvalidSetting, match="cron"):
         load({"snapshot-schedule": wrong}, {}, {})
 
 

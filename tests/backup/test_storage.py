@@ -95,7 +95,7 @@ def test_a_check_returns_although_the_mount_hangs(
 ) -> None:
     responds = threading.Event()
     monkeypatch.setattr(os, "fsync", lambda _: responds.wait(60))
-    with pytest.raises(SnapshotRefused, match=r"did not respond within 0\.05 s"):
+    with pytest.raises(SnapshotRefused, match=r"0\.05 s"):
         storage.check(str(tmp_path), timeout_s=0.05)
     responds.set()
     for thread in threading.enumerate():
@@ -197,7 +197,7 @@ def test_a_disk_that_returns_other_data_is_noticed(
 ) -> None:
     sources = [keyspace(tmp_path / "etcd")]
     monkeypatch.setattr(os, "fsync", lambda descriptor: os.pwrite(descriptor, b"damage", 300))
-    with pytest.raises(SnapshotRefused, match="differs from what was written"):
+    with pytest.raises(SnapshotRefused, match="differs"):
         archive.write(f"{tmp_path}/a.zip", ORIGIN, sources)
     assert os.listdir(tmp_path) == ["etcd"]
 

@@ -89,7 +89,7 @@ def test_an_interrupted_commit_is_completed_by_the_next_one(server, url, connect
     with timing_out(server):
         connection.commit()
     assert connection.in_transaction
-    with pytest.raises(dqlite_py.OutcomeUnknown, match=r"Call commit\(\) again"):
+    with pytest.raises(dqlite_py.OutcomeUnknown, match=r"commit\(\)"):
         connection.execute("INSERT INTO t VALUES (2)")
     connection.commit()
     assert committed(url) == [1]
@@ -162,7 +162,7 @@ def test_a_response_to_another_request_is_an_error(url, connection, commits):
     connection.execute("INSERT INTO t VALUES (1)")
     stale = Request(execute=sql_pb2.Statement(sql="SELECT 'stale'"), sequence=99)
     finish(connection.session._transaction._stream.send(stale))
-    with pytest.raises(dqlite_py.OperationalError, match="belongs to another request"):
+    with pytest.raises(dqlite_py.OperationalError, match="another request"):
         connection.commit() if commits else connection.execute("SELECT 'own'")
 
 

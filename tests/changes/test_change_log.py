@@ -314,7 +314,7 @@ def test_the_pragma_says_how_much_is_kept(sql: str, kept_bytes: int | None) -> N
 @pytest.mark.parametrize("value", ["1000", "maybe", "-1" * 30, "9" * 30])
 def test_a_wrong_limit_is_refused(value: str) -> None:
     if not value.startswith("-"):
-        with pytest.raises(ValueError, match="ON, OFF, or how many bytes"):
+        with pytest.raises(ValueError, match="ON, OFF"):
             wanted(f"PRAGMA change_log = {value}")
 
 

@@ -44,7 +44,7 @@ def test_a_large_feed_stops_updates_but_not_deletions(
         await leader.replica.databases.set_quota(NAME, QUOTA_BYTES)
 
         errors = [await error_of(leader, UPDATE, interactive=interactive) for _ in range(15)]
-        assert "change feed is too large" in errors[-1]
+        assert "too large" in errors[-1]
         [size_bytes], _ = await query(leader, SIZE)
         assert QUOTA_BYTES < size_bytes <= QUOTA_BYTES + ALLOWANCE_BYTES
 

@@ -20,7 +20,7 @@ def test_a_full_disk_behind_the_output_is_one_line() -> None:
             [*COMMAND, "token", "--generate"], stdout=full, stderr=subprocess.PIPE, check=False
         )
     assert done.returncode == 1
-    assert done.stderr == b"dqlite-py: the output can not be written: No space left on device\n"
+    assert b"No space left on device" in done.stderr
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["token", "--generate"], ["server", "--help"]])

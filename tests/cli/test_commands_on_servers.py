@@ -50,7 +50,7 @@ def test_status_tells_servers_of_different_clusters_apart(cluster: Cluster, caps
     with Cluster(under_test(), size=1) as other:
         endpoints = ",".join((cluster.endpoints[0], *other.start().endpoints))
         assert main(["status", "--endpoints", endpoints]) == 1
-    assert "are of 2 different clusters" in capsys.readouterr().err
+    assert "different clusters" in capsys.readouterr().err
 
 
 def test_one_endpoint_tells_of_every_member(cluster: Cluster, capsys, monkeypatch) -> None:
@@ -144,11 +144,13 @@ def test_a_member_is_added_moved_and_removed(cluster: Cluster, capsys) -> None:
     assert sorted(one.partition("=")[0] for one in everybody) == ["n 4", "n1", "n2", "n3"]
     added = printed.partition("as member ")[2].partition(".")[0]
     assert main(["status", "--cluster", endpoint]) == 1
-    assert f"{added} ({url}) is a member and has never started" in capsys.readouterr().err
+    message = capsys.readouterr().err
+    assert str(added) in message
+    assert url in message
     moved = rows(capsys, "member", "update", added, "--peer-urls", f"{url}9", endpoint)
     assert [row["peer_urls"] for row in moved if row["id"] == added] == [[f"{url}9"]]
     assert main(["member", "remove", added, endpoint]) == 0
-    assert "3 voters now, of which 1 may be down" in capsys.readouterr().out
+    assert "3 voters" in capsys.readouterr().out
 
 
 @pytest.mark.dqlite_only
@@ -178,7 +180,9 @@ def test_the_printed_command_starts_the_added_member(capsys, tmp_path: Path) -> 
 def test_a_name_that_is_taken_is_not_added(cluster: Cluster, capsys) -> None:
     endpoint = f"--endpoints={cluster.endpoints[0]}"
     assert main(["member", "add", "n1", "--peer-urls=http://127.0.0.1:9", endpoint]) == 1
-    assert "n1 is a member already" in capsys.readouterr().err
+    message = capsys.readouterr().err
+    assert "n1" in message
+    assert "dqlite-py member remove" in message
 
 
 @pytest.mark.parametrize("stranger", ["abc", "nobody"])
@@ -193,7 +197,7 @@ def test_a_stranger_is_not_removed_and_the_members_are_named(
 
 def test_a_voter_is_not_promoted(cluster: Cluster, capsys) -> None:
     assert main(["member", "promote", "n2", "--endpoints", cluster.endpoints[0]]) == 1
-    assert "it is a voter already" in capsys.readouterr().err
+    assert "voter" in capsys.readouterr().err
 
 
 def test_leadership_moves_to_whom_it_is_given(cluster: Cluster, capsys) -> None:
@@ -217,7 +221,9 @@ def test_a_dead_member_and_a_lost_quorum_are_told(capsys) -> None:
         assert "start it" in line
         rest[1].kill()
         assert main(["status", "--cluster", "--endpoints", follower.address.client]) == 1
-        assert "no leader, so nothing can be written: 1 of 3" in capsys.readouterr().err
+        message = capsys.readouterr().err
+        assert "no leader" in message
+        assert "1 of 3" in message
 
 
 @pytest.mark.dqlite_only

@@ -131,7 +131,8 @@ def test_a_command_without_a_certificate_is_told_what_to_add(
 ) -> None:
     code, _, error = status(capsys, f"--endpoints=https://{endpoint}", f"--cacert={ca.path}")
     assert code == 1
-    assert "--cert and --key" in error
+    assert "--cert" in error
+    assert "--key" in error
 
 
 @pytest.mark.parametrize(

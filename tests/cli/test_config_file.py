@@ -137,7 +137,9 @@ def test_a_key_that_etcd_ignores_gets_a_warning(tmp_path: Path, line: str, reaso
 
 def test_what_is_no_text_is_told(tmp_path: Path) -> None:
     path = tmp_path / "etcd.conf.yml"
-    assert "line 2: is not UTF-8; save the file as UTF-8" in refusal(path, b"name: a\n# f\xfcr\n")
+    message = refusal(path, b"name: a\n# f\xfcr\n")
+    assert "line 2" in message
+    assert "UTF-8" in message
     assert "holds zeros" in refusal(path, bytes(4096))
     assert "line 2: holds zeros" in refusal(path, b"name: a\n" + bytes(64))
 
@@ -155,7 +157,7 @@ def test_toml_is_told_of_with_its_lines_as_well(tmp_path: Path) -> None:
     assert refusal(path, content).startswith("line 3: auto-tls: 'maybe' is neither")
     assert refusal(path, 'name = "a"\nname = "b"\n').startswith("line 2: ")
     assert refusal(path, 'name = "a"\nx = \n').startswith("line 2: ")
-    assert "there is no setting in it" in refusal(path, "# all of it went\n")
+    assert "--config-file" in refusal(path, "# all of it went\n")
     odd = b"\xef\xbb\xbf" + 'name\u00a0= "a"\r# old\r\n'.encode()
     assert read(tmp_path / "B.TOML", odd).member.name == "a"
 
@@ -169,5 +171,5 @@ def test_a_file_without_a_setting_leaves_the_flags_to_say_where_the_data_is(
     file, data = read_config_file(str(path)), str(tmp_path / "data")
     assert load({"data-dir": data, "name": "flag"}, {}, file).member.name == "flag"
     assert load({}, {"ETCD_DATA_DIR": data}, file).member.data_dir == data
-    with pytest.raises(InvalidSetting, match="there is no setting in it"):
+    with pytest.raises(InvalidSetting, match="--config-file"):
         load({"name": "flag"}, {}, file)

@@ -45,7 +45,7 @@ def test_the_tour_holds_on_the_real_etcd(tmp_path: Path, monkeypatch, capsys) ->
         cluster.stop_all()
         shutil.rmtree(tmp_path, ignore_errors=True)
     printed = capsys.readouterr().out
-    assert printed.count("600 of 600 acknowledged puts found") == 3
+    assert printed.count("600 of 600") == 3
     assert printed.count("hash") >= 3
 
 

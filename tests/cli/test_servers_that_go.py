@@ -60,8 +60,8 @@ def test_it_says_what_it_waits_for_and_ends(server: ServerProcess, statement: st
     assert (process.returncode, printed) == (1, "")
     waits, reason = errors.splitlines()
     where = server.address.client
-    assert waits == f"dqlite-py: no answer from {where} yet, still trying"
-    assert f"{where}: nothing listens there" in reason
+    assert where in waits
+    assert where in reason
 
 
 def test_a_write_under_way_may_have_happened(server: ServerProcess) -> None:

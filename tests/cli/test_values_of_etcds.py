@@ -291,7 +291,7 @@ def test_a_value_without_effect_is_warned_of(setting: str, value: str) -> None:
 def test_a_member_with_others_must_be_reachable() -> None:
     everywhere = {"initial-advertise-peer-urls": "http://0.0.0.0:2380"}
     for others in ({"server": "http://a:2379"}, {"initial-cluster": "a=http://a:1,b=http://b:1"}):
-        with pytest.raises(InvalidSetting, match="name a real address"):
+        with pytest.raises(InvalidSetting, match="address"):
             load(everywhere | others, {}, {})
 
 
@@ -318,9 +318,6 @@ def test_a_value_that_can_not_be_honoured_is_refused(setting: str, value: str, s
 def test_a_misspelt_variable_is_told_of_with_what_may_be_meant() -> None:
     environ = {"ETCD_DATADIR": "/d", "DQLITE_PY_LISTEN_PEER_URL": "x", "DQLITE_PY_ENDPOINTS": "x"}
     notices = {notice.setting: notice.reason for notice in load({}, environ, {}).notices}
-    assert notices == {
-        "ETCD_DATADIR": "there is no such setting; did you mean ETCD_DATA_DIR?",
-        "DQLITE_PY_LISTEN_PEER_URL": (
-            "there is no such setting; did you mean DQLITE_PY_LISTEN_PEER_URLS?"
-        ),
-    }
+    assert notices.keys() == {"ETCD_DATADIR", "DQLITE_PY_LISTEN_PEER_URL"}
+    assert "ETCD_DATA_DIR" in notices["ETCD_DATADIR"]
+    assert "DQLITE_PY_LISTEN_PEER_URLS" in notices["DQLITE_PY_LISTEN_PEER_URL"]

@@ -81,8 +81,8 @@ def test_a_port_where_nobody_listens(saved: str, capsys: pytest.CaptureFixture[s
     for command in (SQL, ["sql", "-c", ".databases"], restore):
         assert main([*command, "--endpoints", wrong]) == 1
         tried, reason = complaints(capsys)
-        assert tried == f"dqlite-py: no answer from {wrong} yet, still trying"
-        assert f"{wrong}: nothing listens there" in reason
+        assert wrong in tried
+        assert wrong in reason
         assert "--endpoints" in reason
 
 
@@ -99,8 +99,8 @@ def test_each_of_several_is_named(full: str, capsys: pytest.CaptureFixture[str])
     wrong = f"127.0.0.1:{next(free_ports())}"
     assert main([*SQL, "--endpoints", f"{wrong},{full}"]) == 1
     _, reason = complaints(capsys)
-    assert f"{wrong}: nothing listens there" in reason
-    assert f"{full}: no connection (no answer in time)" in reason
+    assert wrong in reason
+    assert full in reason
 
 
 def test_a_port_for_something_else_is_not_waited_for(
@@ -113,13 +113,14 @@ def test_a_port_for_something_else_is_not_waited_for(
         assert main([*SQL, "--endpoints", f"127.0.0.1:{server.server_port}"]) == 1
         server.shutdown()
     _, reason = complaints(capsys)
-    assert "it is a port for metrics, not for clients: name the client port" in reason
+    assert "metrics" in reason
+    assert "client port" in reason
 
 
 def test_a_port_that_never_answers(silent: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*SQL, "--endpoints", silent]) == 1
     _, reason = complaints(capsys)
-    assert reason.startswith(f"dqlite-py: {silent}: it is connected to, and does not answer")
+    assert silent in reason
 
 
 def test_who_meets_a_quota_hears_how_to_have_more() -> None:

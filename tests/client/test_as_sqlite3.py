@@ -419,7 +419,7 @@ def test_a_value_too_large_for_a_request_is_never_to_be_run_again(driver: Driver
     for autocommit in (True, False):
         connection = driver.connect(autocommit=autocommit)
         connection.execute("CREATE TABLE IF NOT EXISTS file(content)")
-        with pytest.raises(driver.module.DataError, match="writes a value in pieces"):
+        with pytest.raises(driver.module.DataError, match="--max-request-bytes"):
             connection.execute("INSERT INTO file VALUES(?)", (bytes(6_000_000),))
         connection.rollback()
         connection.execute("INSERT INTO file VALUES(zeroblob(6000000))")

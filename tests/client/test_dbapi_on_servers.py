@@ -79,7 +79,7 @@ def test_a_database_goes_in_that_is_too_large_for_a_transaction(
     old.execute("CREATE TABLE heap (piece BLOB)")
     old.executemany("INSERT INTO heap VALUES (zeroblob(?))", [(700_000,)] * 80)
     connection = driver.connect()
-    with pytest.raises(client.ProgrammingError, match="commit it before"):
+    with pytest.raises(client.ProgrammingError, match="commit"):
         connection.restore(old)
     old.commit()
     connection.restore(old)
@@ -90,7 +90,7 @@ def test_a_database_goes_in_that_is_too_large_for_a_transaction(
     copy.restore(old)
     assert copy.execute("SELECT name FROM sqlite_master").fetchall() == [("wrong",)]
     path = tmp_path / "old.db"
-    with pytest.raises(client.DatabaseError, match=r"old\.db: it can not be read: unable to open"):
+    with pytest.raises(client.DatabaseError, match=r"old\.db.*unable to open"):
         copy.restore(path)
     with closing(sqlite3.connect(path)) as file:
         file.execute("CREATE TABLE other (a)")

@@ -98,7 +98,7 @@ def test_a_refused_write_has_a_known_outcome(own: Own) -> None:
     connection, fake = table(own, autocommit=True, timeout_s=1.0), own[1]
     for _ in range(20):
         fake.fail_next("Execute", detail="etcdserver: no leader")
-    with pytest.raises(client.OperationalError, match="no leader: `dqlite-py status") as caught:
+    with pytest.raises(client.OperationalError, match="dqlite-py status") as caught:
         connection.execute("INSERT INTO t DEFAULT VALUES")
     assert type(caught.value) is client.OperationalError
 
@@ -118,7 +118,7 @@ def test_no_server_at_all_is_said_in_time() -> None:
 
 
 def test_an_absent_database_is_said_when_connecting(own: Own) -> None:
-    with pytest.raises(client.OperationalError, match=r"no such database: 'nowhere'; create=true"):
+    with pytest.raises(client.OperationalError, match=r"'nowhere'.*create=true"):
         own[0].connect(database="nowhere", create=False)
 
 

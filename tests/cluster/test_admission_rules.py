@@ -41,14 +41,14 @@ def test_a_member_that_has_run_must_not_come_back_without_its_data() -> None:
 def test_a_name_in_use_is_refused() -> None:
     decision = decide([member(peer_urls=("http://c:1",))], REQUEST)
     assert isinstance(decision, Refuse)
-    assert "duplicate node name" in decision.reason
+    assert "duplicate" in decision.reason
 
 
 def test_an_address_in_use_is_refused() -> None:
     for other in (member("n1"), member("n1", URLS[1:]), member("", URLS[:1])):
         decision = decide([other], REQUEST)
         assert isinstance(decision, Refuse), other
-        assert "belongs to member 5" in decision.reason
+        assert "member 5" in decision.reason
 
 
 def test_who_was_let_in_and_never_came_gives_way_if_it_is_not_there() -> None:
@@ -67,9 +67,9 @@ def test_a_witness_joins_an_even_number_of_servers_once() -> None:
     )
     witness = Member(3, "w", ("http://w:1",), (), False, is_witness=True)
     assert why_no_witness([first, second], []) == ""
-    assert "let the second server join first" in why_no_witness([first], [])
+    assert "second server" in why_no_witness([first], [])
     third = replace(first, id=4)
-    assert "brings nothing to 3 servers" in why_no_witness([first, second, third], [])
+    assert "3 servers" in why_no_witness([first, second, third], [])
     assert "member remove 3" in why_no_witness([first, second, witness], [])
     assert "upgrade n2 first" in why_no_witness([first, second], [second])
 

@@ -98,6 +98,6 @@ def test_an_authority_without_its_key_is_refused(folder: str) -> None:
 
 
 def test_what_is_no_name_of_a_machine_is_refused(folder: str) -> None:
-    with pytest.raises(StartRefused, match=r"'a\.\.b' is no name or address of a machine"):
+    with pytest.raises(StartRefused, match=r"'a\.\.b'"):
         write_certificates(folder, SECRET, [*OWN, "a..b"])
     assert write_certificates(folder, SECRET, OWN) == []

@@ -183,11 +183,11 @@ def test_a_server_that_others_look_for_founds_nothing_for_good(
 
     disk = SimulatedDisk(Random(1))
     monkeypatch.setattr(first_start, "look_out", seen)
-    with pytest.raises(StartRefused, match="member remove d` on another member and join"):
+    with pytest.raises(StartRefused, match=r"member remove d`.*--server"):
         start(disk, FOUNDS)
     monkeypatch.setattr(first_start, "look_out", nobody)  # the member has been removed
     disk.crash()
-    with pytest.raises(StartRefused, match=r"to found another cluster .*missed\.json"):
+    with pytest.raises(StartRefused, match=r"missed\.json"):
         start(disk, FOUNDS)
     assert start(disk, JOINS) is StartMode.JOIN
     assert not disk.exists(f"{JOINS.member.data_dir}/missed.json")

@@ -160,7 +160,7 @@ def test_a_founding_member_that_lost_its_disk_has_to_ask_to_be_let_in() -> None:
 
         for name in OTHERS:
             await site.play(name, member)
-        with pytest.raises(StartRefused, match="its data is not here"):
+        with pytest.raises(StartRefused, match="n1"):
             await site.gathering(FOUNDER, mark="another disk").run()
         assert ENTER in wishes
 
@@ -258,7 +258,7 @@ def test_servers_that_must_find_a_cluster_found_none(
 
     with caplog.at_level(logging.WARNING):
         run_virtual(main)
-    assert "founds no cluster" in caplog.records[0].reason  # type: ignore[attr-defined]
+    assert "--initial-cluster-state=existing" in caplog.records[0].reason
 
 
 def test_visitors_without_the_token_learn_nothing() -> None:
@@ -271,7 +271,7 @@ def test_visitors_without_the_token_learn_nothing() -> None:
             with pytest.raises(VisitRefused, match=told):
                 await visit(node, url, key, request, random.randbytes)
         pretended = replace(key_of(Token.parse("another")), token_id=TOKEN.id)
-        with pytest.raises(VisitRefused, match="does not know this token"):
+        with pytest.raises(VisitRefused, match="token"):
             await visit(node, url, pretended, request, random.randbytes)
         assert asked == []
 

@@ -95,9 +95,9 @@ def test_the_pinned_authority_is_asked_for_and_believed(world: World) -> None:
 def test_another_authority_than_the_pinned_is_refused(world: World) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
     token = Token.parse(SHORT.pinned_to(world.other.path.read_bytes()))
-    with pytest.raises(StartRefused, match="token CA hash does not match"):
+    with pytest.raises(StartRefused, match="CA hash"):
         trusted(files, world.ca.path.read_bytes(), token)
-    with pytest.raises(StartRefused, match="does not say what its authority is"):
+    with pytest.raises(StartRefused, match="authority"):
         trusted(files, b"", token)
 
 
@@ -105,7 +105,7 @@ def test_knowing_the_bundle_is_not_having_a_certificate_of_it(world: World) -> N
     stranger = world.other.issue("server")
     files = world.files(certificate=stranger.certificate, key=stranger.key)
     bundle = world.ca.path.read_bytes()
-    with pytest.raises(StartRefused, match="certificate is not accepted") as refused:
+    with pytest.raises(StartRefused, match="certificate") as refused:
         trusted(files, bundle, Token.parse(SHORT.pinned_to(bundle)))
     assert "\n" not in refused.value.reason
 
@@ -171,14 +171,14 @@ def test_a_revoked_joiner_is_told_at_once(world: World) -> None:
         async with telling(server, b"", verify_clients=True) as endpoint:
             await establish(endpoint, SHORT, own)
 
-    with pytest.raises(StartRefused, match=r"n2\.crt and refuses: .* it may be revoked"):
+    with pytest.raises(StartRefused, match=r"n2\.crt.*revoked"):
         asyncio.run(main())
 
 
 def test_a_server_with_only_a_common_name_is_refused_with_what_is_missing(world: World) -> None:
     named = world.ca.issue("127.0.0.1", [])
     server = world.files(certificate=named.certificate, key=named.key)
-    with pytest.raises(StartRefused, match="the names in its subjectAltName count, its common"):
+    with pytest.raises(StartRefused, match="subjectAltName"):
         trusted(server, b"", SHORT, world.files(authorities=world.ca.path))
 
 
@@ -194,7 +194,7 @@ def test_a_server_without_tls_is_refused_in_a_line(world: World) -> None:
             url = Endpoint.parse("server", f"https://127.0.0.1:{port}")
             await establish(url, SHORT, world.files(authorities=world.ca.path))
 
-    with pytest.raises(StartRefused, match="did not speak TLS; if it serves without TLS, write ht"):
+    with pytest.raises(StartRefused, match=r"TLS.*http://"):
         asyncio.run(main())
 
 

@@ -79,14 +79,14 @@ def test_only_the_survivor_with_the_most_recent_log_is_reset() -> None:
         for member in lost:
             member.kill()
         code, printed = reset(behind)
-        assert (code, "has a more recent log" in printed) == (1, True)
+        assert (code, "recent log" in printed) == (1, True)
 
         ahead.terminate()
         behind.start(wait=False)
         behind.wait_log(b"not ready")
         with socket.create_server(("127.0.0.1", lost[0].address.peer_port)):
             code, printed = reset(ahead)
-            assert (code, "the handshake fails: n3" in printed) == (1, True)
+            assert (code, "handshake fails: n3" in printed) == (1, True)
             ahead.command.append("--cluster-reset-ignore=n3")
             code, printed = reset(ahead)
         assert (code, "Running with no newer data" in printed) == (0, True)

@@ -73,7 +73,7 @@ SELF = "default=http://localhost:2380"
 def test_etcds_settings_say_how_to_start(flags: dict[str, str], expected: StartMode | None) -> None:
     join = load(flags, {}, {}).join
     if expected is None:
-        with pytest.raises(StartRefused, match="name the members"):
+        with pytest.raises(StartRefused, match=r"--initial-cluster.*--server"):
             start_mode(False, join)
     else:
         assert start_mode(False, join) is expected

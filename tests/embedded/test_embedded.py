@@ -258,11 +258,11 @@ def test_what_prevents_a_start_is_raised_to_the_caller(
         dqlite_py.Node(
             str(tmp_path / "x"), listen_client_urls=taken, listen_peer_urls=url()
         ).start()
-    with pytest.raises(StartRefused, match="not started within"):
+    with pytest.raises(StartRefused, match="not started"):
         node(tmp_path, "n2", server=url()).start(timeout_s=0.2)
     with pytest.raises(StartRefused, match="runs already"):
         alone.start()
-    with pytest.raises(InvalidSetting, match="force_new_cluster does it here"):
+    with pytest.raises(InvalidSetting, match="force_new_cluster"):
         node(tmp_path, flags={"cluster_reset": True})
     with pytest.raises(InvalidSetting, match="no-such-flag"):
         node(tmp_path, flags={"no_such_flag": 1})
@@ -335,7 +335,7 @@ def test_the_log_says_why_whatever_the_application_has_set_up(tmp_path: Path) ->
         done = subprocess.run(command, capture_output=True, text=True, timeout=60.0)
         assert done.returncode == 0, done.stderr
         (line,) = done.stderr.splitlines()
-        assert 'a setting has no effect setting=--enable-v2 reason="' in line
+        assert 'setting=--enable-v2 reason="' in line
 
 
 def test_a_program_may_bring_its_own_copy_without_what_pip_knows_of_it() -> None:

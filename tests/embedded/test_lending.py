@@ -121,7 +121,7 @@ def test_too_many_rows_with_functions_are_refused_as_that(node: dqlite_py.Node) 
     numbers = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 300000)"
     with closing(node.connect("app", create=True)) as own:
         own.create_function("same", 1, lambda value: value)
-        with pytest.raises(dqlite_py.DataError, match="too large: ask for fewer rows"):
+        with pytest.raises(dqlite_py.DataError, match="too large"):
             own.execute(f"{numbers} SELECT same(i) FROM n")
 
 

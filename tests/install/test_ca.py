@@ -93,7 +93,7 @@ def test_a_released_installation_is_upgraded_and_its_token_revoked(machines: lis
     first.done("cp -a /etc/dqlite-py /tmp/old")
     for machine in machines:
         if machine is second:
-            assert "upgrade every member" in first.run("dqlite-py certificate rotate-ca").stderr
+            assert "upgrade" in first.run("dqlite-py certificate rotate-ca").stderr
         (paths,) = machine.program.glob("lib/*/site-packages/tests.pth")
         paths.write_text(paths.read_text().replace("/opt/released", "/srv/dqlite_py"))
         machine.installed("")

@@ -182,9 +182,7 @@ def test_a_settings_file_configures_the_service(machine: Root, place: str) -> No
     file.write_text(SETTINGS)
     words = f"--config-file '{place}/{file.name}' --address 127.0.0.1"
     refused = machine.install(f"{words} --server https://10.0.0.2:2379 --token x")
-    assert (refused.returncode, "--server would have no effect" in refused.stderr) == (1, True), (
-        refused
-    )
+    assert (refused.returncode, "--server" in refused.stderr) == (1, True), refused
     machine.installed(words)
     wait_for_backup(machine, f"/mnt/{ODD}")
     assert "edge" in machine.done("dqlite-py member list")

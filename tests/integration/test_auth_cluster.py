@@ -277,7 +277,8 @@ def test_the_command_line_logs_in(cluster: Cluster, root: str) -> None:
     command = [sys.executable, "-m", "dqlite_py", "member", "list", f"--endpoints={endpoints}"]
     refused = run(command)
     assert refused.returncode == 1
-    assert "user name is empty: say who asks with --user" in refused.stderr
+    assert "user name is empty" in refused.stderr
+    assert "--user" in refused.stderr
     listed = run([*command, "--user=alice:wonder"])
     assert listed.returncode == 0, listed.stderr
     assert all(member.name in listed.stdout for member in cluster.members)

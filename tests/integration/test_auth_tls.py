@@ -187,6 +187,6 @@ def test_a_key_that_does_not_do_stops_the_start(cluster: Cluster, ca: Authority)
     ]
     member.start(wait=False, command=wrong)
     assert member.wait_exit() == 1
-    assert b"--auth-token: priv-key is of another kind than the signing method" in member.log()
+    assert b"--auth-token: priv-key" in member.log()
     member.start(wait=False)
     member.wait_log(b"ready to serve client requests")

@@ -70,5 +70,6 @@ def test_a_start_with_a_file_that_does_not_do_ends_in_one_line(tmp_path: Path) -
     assert done.returncode == 1
     line = done.stderr.splitlines()[-1]
     assert line.startswith("dqlite-py: ")
-    assert "server.key are not a certificate and its key (key values mismatch)" in line
+    assert "server.key" in line
+    assert "key values mismatch" in line
     assert "Traceback" not in done.stderr

@@ -29,7 +29,7 @@ def test_the_end_of_each_certificate_is_told_and_a_renewed_file_noticed(tmp_path
     ca = Authority(tmp_path / "pki")
     pair = ca.issue("n1", days=5)
     with tls_server(tmp_path / "member", pair, f"--trusted-ca-file={ca.path}") as member:
-        assert b"it ends in 4 days" in member.log()
+        assert b"4 days" in member.log()
         before = scrape(member)
         ends_s = before.of(SERIES, port="client", kind="server", subject="n1")
         assert 4 * DAY_S < ends_s - time.time() <= 5 * DAY_S

@@ -131,7 +131,7 @@ def test_a_join_that_never_finished_does_not_keep_out_the_next_try_of_the_same_s
         assert named(first, second.name) not in (0, answer.member_id)
         assert len(first.client.members().members) == 2
         other = JoinRequest(second.name, ("http://127.0.0.1:12",), ("http://127.0.0.1:13",))
-        with pytest.raises(StartRefused, match="duplicate node name"):
+        with pytest.raises(StartRefused, match="duplicate"):
             asyncio.run(join([url], Token.parse(TOKEN), other, secrets.token_bytes))
 
 

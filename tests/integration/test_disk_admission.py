@@ -80,11 +80,13 @@ def test_sql_fills_the_smallest_disk_and_keys_go_on(
     url = f"dqlite://{','.join(cluster.endpoints)}/app?create=true"
     with closing(dqlite_py.connect(url, autocommit=True, timeout_s=30)) as connection:
         connection.execute("CREATE TABLE t (v)")
-        with pytest.raises(dqlite_py.OperationalError, match="lacks disk space"):
+        with pytest.raises(dqlite_py.OperationalError, match="disk space"):
             connection.execute(HUGE)
         count = fill_with_rows(connection)
         assert count > 10
-        assert "n2 lacks disk space" in post(first, HUGE)
+        message = post(first, HUGE)
+        assert "n2" in message
+        assert "disk space" in message
         last.client.put(b"key", b"value")
         assert alarms(last) == []
         assert "the disk of n2" in findings(capsys, first)

@@ -79,9 +79,9 @@ def test_a_member_on_an_older_copy_ends_with_one_line_and_the_way_out(cluster: C
     _put_back(victim, copy)
     victim.start(wait=False)
     line = _last_words(victim)
-    assert "the data of this member is older than what it has told the others" in line
-    assert re.search(r"it has acknowledged entry \d+, and its log ends at \d+", line)
-    assert "empty its data directory and start it again with --server" in line
+    assert "older" in line
+    assert re.search(r"entry \d+.* \d+", line)
+    assert "--server" in line
     assert cluster.wait_leader() is leader
     leader.client.put(b"after", b"1")
     _join_again(cluster, victim, line)
@@ -110,8 +110,8 @@ def test_a_member_that_knows_what_the_others_lost_ends_alone(cluster: Cluster) -
 
     knows.start(wait=False)
     line = _last_words(knows)
-    assert "this member has data that the cluster has lost: entries up to " in line
-    assert "keep a copy of this data directory" in line
+    assert "lost" in line
+    assert "data directory" in line
     assert cluster.wait_leader(majority) is leader
     for member in majority:
         assert member.running

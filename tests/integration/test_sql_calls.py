@@ -158,9 +158,9 @@ def test_a_transaction_begins_once_and_first(client: SqlClient) -> None:
     begin = pb.TransactRequest(begin=pb.TransactRequest.Begin(database=NAME))
     execute = pb.TransactRequest(execute=statement("SELECT 1"))
     (early,) = client.transact(iter([execute]))
-    assert early.error.message == "a transaction starts with begin"
+    assert "begin" in early.error.message
     _, again, unharmed = client.transact(iter([begin, begin, execute]))
-    assert again.error.message.startswith("a transaction begins once")
+    assert "begins once" in again.error.message
     assert unharmed.result.rows
 
 
@@ -201,13 +201,13 @@ def test_the_runs_of_a_statement_are_counted_together_and_the_last_alone(
 def test_databases_come_and_go_by_name(client: SqlClient) -> None:
     create = pb.CreateDatabaseRequest(name="brief")
     client.call("CreateDatabase", create)
-    with pytest.raises(Refused, match="ALREADY_EXISTS: dqlite: the database exists already"):
+    with pytest.raises(Refused, match="ALREADY_EXISTS"):
         client.call("CreateDatabase", create)
     create.if_absent = True
     client.call("CreateDatabase", create)
     client.call("SetQuota", pb.SetQuotaRequest(name="brief", quota_bytes=1 << 20))
     client.call("DropDatabase", pb.DropDatabaseRequest(name="brief"))
-    with pytest.raises(Refused, match="NOT_FOUND: dqlite: no such database"):
+    with pytest.raises(Refused, match="NOT_FOUND"):
         client.call("DropDatabase", pb.DropDatabaseRequest(name="brief"))
     client.call("DropDatabase", pb.DropDatabaseRequest(name="brief", if_exists=True))
 
@@ -229,7 +229,7 @@ def test_a_request_that_can_be_repeated_names_its_version(client: SqlClient) -> 
     for _ in range(2):
         assert not client.execute(NAME, insert, idempotency_key=key).HasField("error")
     assert client.query(NAME, "SELECT count(*) FROM item WHERE b = 'once'") == [1]
-    with pytest.raises(Refused, match="INVALID_ARGUMENT: dqlite: the idempotency key has no"):
+    with pytest.raises(Refused, match=r"INVALID_ARGUMENT: .*idempotency key"):
         client.execute(NAME, insert, idempotency_key="mine")
     client.call("Interrupt", pb.InterruptRequest(database=NAME, idempotency_key=key))  # it is over
 

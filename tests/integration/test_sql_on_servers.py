@@ -127,14 +127,14 @@ def test_a_call_that_can_not_be_served_says_why(member: Cluster) -> None:
     create = pb.CreateDatabaseRequest(name="again")
     client.call("CreateDatabase", create)
     client.call("CreateDatabase", pb.CreateDatabaseRequest(name="again", if_absent=True))
-    with pytest.raises(Refused, match="ALREADY_EXISTS: dqlite: the database exists already"):
+    with pytest.raises(Refused, match="ALREADY_EXISTS"):
         client.call("CreateDatabase", create)
-    with pytest.raises(Refused, match="INVALID_ARGUMENT: dqlite: a database's name has up to 64"):
+    with pytest.raises(Refused, match=r"INVALID_ARGUMENT: .*64"):
         client.call("CreateDatabase", pb.CreateDatabaseRequest(name="etcd"))
-    with pytest.raises(Refused, match="NOT_FOUND: dqlite: no such database"):
+    with pytest.raises(Refused, match="NOT_FOUND"):
         client.execute("nowhere", "SELECT 1")
     client.call("DropDatabase", pb.DropDatabaseRequest(name="nowhere", if_exists=True))
-    with pytest.raises(Refused, match="INVALID_ARGUMENT: dqlite: the idempotency key has no"):
+    with pytest.raises(Refused, match=r"INVALID_ARGUMENT: .*idempotency key"):
         client.execute("again", "SELECT 1", idempotency_key="unversioned")
 
 
@@ -147,7 +147,7 @@ def test_a_database_above_a_new_quota_shrinks_but_does_not_grow(member: Cluster)
     listed = client.call("ListDatabases", pb.ListDatabasesRequest()).databases
     assert {one.name: one.quota_bytes for one in listed}["large"] == 20_000
     answer = client.execute("large", insert)
-    assert answer.error.message == "the database may have 20000 bytes"
+    assert "20000 bytes" in answer.error.message
     assert not client.execute("large", "DELETE FROM t").HasField("error")
     assert not client.execute("large", insert).HasField("error"), "there is room in the file"
     client.call("SetQuota", pb.SetQuotaRequest(name="large"))

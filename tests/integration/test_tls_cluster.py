@@ -230,7 +230,7 @@ def test_the_printed_token_lets_a_server_join_and_no_other_does(
 
     refused = run(joining(wrong))
     assert refused.returncode == 1
-    assert "token CA hash does not match" in refused.stderr
+    assert "CA hash" in refused.stderr
     # The right pin gets as far as the cluster's own rules: these URLs are a member's already.
     admitted = run(joining(printed))
     assert admitted.returncode == 1

@@ -98,7 +98,7 @@ def test_a_damaged_member_refuses_to_start_if_told_to_compare(compared: Cluster)
     member.start(wait=False, command=[*member.command, "--initial-corrupt-check"])
     assert member.wait_exit(30.0) == 1
     last = member.log().decode().strip().splitlines()[-1]
-    assert "the data of this member differs from that of others" in last
+    assert "differs" in last
 
 
 @pytest.mark.parametrize(

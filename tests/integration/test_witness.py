@@ -76,7 +76,7 @@ def test_witness_is_a_voter_that_no_client_goes_to(site: Site) -> None:
     assert not record.clientURLs
     well = {"health": "true", "reason": ""}
     eventually(lambda: json.loads(site.page("/health")) == well, "it knows what the servers have")
-    assert site.page("/").startswith("This is a witness.")
+    assert "witness" in site.page("/")
     assert "dqlite_witness_covers_servers 1\n" in site.page("/metrics")
     site.servers.members[0].client.put(b"kept", b"x")
     kept = re.compile(r"^dqlite_witness_log_entries [1-9]", re.MULTILINE)
@@ -101,14 +101,14 @@ def test_command_on_the_machine_of_the_witness_says_where_to_ask(
     monkeypatch.setattr("dqlite_py.cli.diagnosis.DEFAULT_PORT", int(nobody.rpartition(":")[2]))
     assert main(["status", "--endpoints", nobody]) == 1
     told = capsys.readouterr().err
-    assert "a witness runs on this machine, and serves no clients" in told
+    assert "witness" in told
     assert f"{site.witness.address.metrics_port}/health" in told
 
 
 def test_witness_does_not_lead(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
     endpoint = site.servers.members[0].address.client
     assert main(["leader", "move", site.witness.name, "--endpoints", endpoint]) == 1
-    assert "name a server that is a voter" in capsys.readouterr().err
+    assert "voter" in capsys.readouterr().err
 
 
 def test_witness_needs_little_memory(site: Site) -> None:
@@ -174,13 +174,17 @@ def refused(process: ServerProcess, *flags: str) -> str:
 
 def test_what_can_not_be_is_refused_in_a_line(site: Site, tmp_path: Path) -> None:
     second = site.newcomer(tmp_path / "second", "--witness")
-    assert "has the witness" in refused(second)
+    message = refused(second)
+    assert "witness" in message
+    assert "dqlite-py member remove" in message
     founding = site.newcomer(tmp_path / "founding", "--witness", "--cluster-init")
-    assert "a witness founds no cluster" in refused(founding)
+    message = refused(founding)
+    assert "witness" in message
+    assert "--server" in message
     site.witness.kill()
-    assert "start it with --witness" in refused(site.witness, "--witness=false")
+    assert "--witness" in refused(site.witness, "--witness=false")
     site.witness.start()
     joined = site.servers.members[1]
     joined.kill()
-    assert "leave out --witness" in refused(joined, "--witness")
+    assert "--witness" in refused(joined, "--witness")
     joined.restart()

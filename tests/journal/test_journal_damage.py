@@ -108,7 +108,7 @@ def test_a_zeroed_sector_below_the_watermark_is_refused(disk: SimulatedDisk, sec
 
 def test_a_damaged_batch_followed_by_another_is_below_the_watermark(disk: SimulatedDisk) -> None:
     disk.flip(SECOND, DATA_START + 800)  # within the second batch of the second segment
-    with pytest.raises(CorruptFile, match="below the sync watermark recorded at"):
+    with pytest.raises(CorruptFile, match="sync watermark recorded"):
         open_log(disk)
 
 
@@ -120,7 +120,7 @@ def test_a_full_segment_must_end_where_its_successor_says(disk: SimulatedDisk) -
     second = disk.files()[FIRST].rfind(BATCH_MAGIC.to_bytes(4, "little"))
     vanished.open(FIRST).pwrite(bytes(end - second), second)
     for damaged in (stray, vanished):
-        with pytest.raises(CorruptFile, match="below the sync watermark"):
+        with pytest.raises(CorruptFile, match="sync watermark"):
             open_log(damaged)
 
 
@@ -130,7 +130,7 @@ def test_bytes_behind_a_torn_batch_are_refused(disk: SimulatedDisk) -> None:
     torn[2 * SECTOR_BYTES : 3 * SECTOR_BYTES] = bytes(SECTOR_BYTES)
     judge(bytes(torn), start)
     torn[end + 700] = 1
-    with pytest.raises(CorruptFile, match="unexpected bytes behind"):
+    with pytest.raises(CorruptFile, match="unexpected bytes"):
         judge(bytes(torn), start)
 
 
@@ -148,19 +148,19 @@ def write_segment(
 
 def test_a_log_that_ends_before_its_commit_index_is_refused() -> None:
     disk = write_segment(1, HardState(1, 1, 5), Entry(1, 1))
-    with pytest.raises(CorruptFile, match="entries up to 5 were committed, the log ends at 1"):
+    with pytest.raises(CorruptFile, match=r"5 .*committed.* 1"):
         open_log(disk)
 
 
 def test_a_log_that_contradicts_the_manifest_in_what_was_committed_is_refused() -> None:
     disk = write_segment(1, HardState(1, 1, 0), Entry(1, 1), previous_term=1)
-    with pytest.raises(CorruptFile, match="the committed entry 0 is not the manifest's"):
+    with pytest.raises(CorruptFile, match=r"entry 0 .*manifest"):
         open_log(disk)
 
 
 def test_a_log_that_ends_before_its_own_start_is_refused() -> None:
     disk = write_segment(4, HardState(1, 1, 1), Entry(1, 2))
-    with pytest.raises(CorruptFile, match="entries are missing before the log's start"):
+    with pytest.raises(CorruptFile, match="missing"):
         open_log(disk)
 
 

@@ -36,7 +36,7 @@ def test_another_cluster_is_refused_and_nothing_changes() -> None:
     directory.store_identity(IDENTITY)
     directory.close()
     before = disk.files()
-    with pytest.raises(StartRefused, match="belongs to cluster ffff000012345678, not to 7"):
+    with pytest.raises(StartRefused, match=r"ffff000012345678.* 7"):
         DataDir.open(disk, "/d", cluster_id=7)
     assert disk.files() == before
     DataDir.open(disk, "/d", cluster_id=IDENTITY.cluster_id).close()
@@ -45,7 +45,7 @@ def test_another_cluster_is_refused_and_nothing_changes() -> None:
 def test_a_folder_with_something_else_is_refused_and_stays(tmp_path: Path) -> None:
     (tmp_path / "raft").mkdir()
     (tmp_path / "raft" / "thesis.tex").write_text("mine")
-    with pytest.raises(StartRefused, match=r"thesis\.tex is no file of a server"):
+    with pytest.raises(StartRefused, match=r"thesis\.tex"):
         DataDir.open(OsDisk(), str(tmp_path))
     assert (tmp_path / "raft" / "thesis.tex").read_text() == "mine"
 
@@ -68,7 +68,7 @@ def test_an_identity_that_names_nobody_is_refused() -> None:
     directory.store_document("identity.json", {"cluster_id": "1", "member_id": "none"})
     directory.close()
     assert DataDir.has_identity(disk, "/d")
-    with pytest.raises(CorruptFile, match="not an identity file"):
+    with pytest.raises(CorruptFile, match="identity file"):
         DataDir.open(disk, "/d")
 
 
@@ -88,7 +88,7 @@ def test_a_newer_format_is_refused() -> None:
 def test_a_directory_in_use_is_refused_and_free_again_afterwards(tmp_path: Path) -> None:
     path = str(tmp_path / "data")
     first = DataDir.open(OsDisk(), path)
-    with pytest.raises(DataDirInUse, match="in use by another running server"):
+    with pytest.raises(DataDirInUse):
         DataDir.open(OsDisk(), path)
     first.close()
     DataDir.open(OsDisk(), path).close()

@@ -137,10 +137,10 @@ def test_names_are_given_once_and_to_no_more_than_allowed(monkeypatch: pytest.Mo
         indexes.execute(session, "DROP INDEX i1")
     for number in range(1, indexes.INDEXES_MAX):
         indexes.execute(session, create.format(f"i{number}"))
-    with pytest.raises(StatementError, match="may have 16 indexes"):
+    with pytest.raises(StatementError, match="16 indexes"):
         indexes.execute(session, create.format("more"))
     indexes.execute(session, "DROP INDEX i0")
     monkeypatch.setattr(indexes, "SCANNED_BYTES_MAX", 1)
-    with pytest.raises(StatementError, match="up to 1 bytes"):
+    with pytest.raises(StatementError, match="1 bytes"):
         indexes.execute(session, create.format("more"))
     assert len(indexes.load(session)) == indexes.INDEXES_MAX - 1

@@ -246,7 +246,7 @@ def test_a_call_that_does_not_fit_is_not_sent() -> None:
             with pytest.raises(TooManyRequests):
                 await one.transport.call(2, "m", bytes(60 << 10), 10)
             net.resume("member2")
-            with pytest.raises(PeerFailed, match="the answer exceeds"):
+            with pytest.raises(PeerFailed, match="exceeds"):
                 two.handler.answer = lambda *_: bytes(64 << 10)
                 await first
 

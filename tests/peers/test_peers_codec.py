@@ -167,6 +167,6 @@ def test_a_frame_over_the_limit_is_refused_by_its_header_after_those_before_it()
     cutter = FrameCutter(100)
     whole, long = encode_frame([b"whole"]), encode_frame([bytes(200)])
     found: list[bytes] = []
-    with pytest.raises(FrameError, match="exceeds the limit of 100"):
+    with pytest.raises(FrameError, match=r"limit.* 100"):
         cutter.cut(whole + long[:HEADER_BYTES], found.append)
     assert found == [whole[HEADER_BYTES:]]

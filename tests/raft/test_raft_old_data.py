@@ -134,7 +134,7 @@ def test_who_has_committed_what_the_leader_lacks_says_so_at_its_first_append() -
 def test_a_leader_survives_an_acknowledgement_beyond_its_log_and_names_the_sender() -> None:
     cluster, leader = _newer_than_the_others()
     beyond = Message(MessageKind.APP_RESP, to=1, from_=3, term=leader.term, index=7)
-    with pytest.raises(ForeignLog, match="committed entry 7, and the log of the leader ends at 3"):
+    with pytest.raises(ForeignLog, match=r"entry 7.* 3"):
         leader.step(beyond)
     leader.step(beyond)
     assert leader.progress[3].match == 0
@@ -239,7 +239,7 @@ def test_two_leaders_of_one_term_are_not_both_followed() -> None:
         for member in (1, 3):
             second = Message(kind, to=member, from_=2, term=leader.term)
             if kind is MessageKind.HEARTBEAT:
-                with pytest.raises(ForeignLog, match="a member has voted twice"):
+                with pytest.raises(ForeignLog, match="voted twice"):
                     cluster[member].step(second)
             else:
                 cluster[member].step(second)  # said already

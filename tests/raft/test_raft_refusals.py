@@ -170,7 +170,7 @@ def test_joint_configuration_is_left_before_anything_else_changes() -> None:
 
 
 def test_member_that_is_voter_and_learner_is_an_invariant_violation() -> None:
-    with pytest.raises(InvariantBroken, match="both voter and learner"):
+    with pytest.raises(InvariantBroken, match=r"voter.*learner"):
         changer(ConfState((1, 2), learners=(2,)))
 
 

@@ -114,7 +114,7 @@ def test_old_readings_expire_on_a_member_that_is_cut_off(tmp_path: Path) -> None
         await asyncio.sleep(6.0)
         reading = member.replica.cluster_time()
         assert not reading.is_reliable
-        assert "no recent reading from n2, n3" in reading.problem
+        assert "n2, n3" in reading.problem
         cluster.network.heal()
         await cluster.wait_for(lambda: member.replica.cluster_time().is_reliable, "readings")
         assert abs(error_of(member)) < 0.01

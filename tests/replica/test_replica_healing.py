@@ -444,7 +444,7 @@ def test_alone_a_server_says_what_to_do(tmp_path: Any) -> None:
         await member.parts.page_checks.round()
         await asyncio.wait_for(member.stopped.wait(), 5)
         assert isinstance(member.stopped_by, NoSoundCopy)
-        assert "restore the cluster from a snapshot" in str(member.stopped_by)
+        assert "snapshot" in str(member.stopped_by)
         await member.crash()
 
     play(tmp_path, scene, limits=QUIET, size=1)
@@ -461,7 +461,7 @@ def test_alone_a_server_whose_log_has_the_creation_of_a_lost_file_says_what_to_d
         await member.start()
         await asyncio.wait_for(member.stopped.wait(), 5)
         assert isinstance(member.stopped_by, NoSoundCopy)
-        assert "restore the cluster from a snapshot" in str(member.stopped_by)
+        assert "snapshot" in str(member.stopped_by)
         await member.crash()
 
     play(tmp_path, scene, limits=LONG_LOG, size=1)

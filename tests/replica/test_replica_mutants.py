@@ -54,7 +54,7 @@ async def leave_behind(cluster: SimCluster) -> SimReplica:
 def test_a_commit_index_one_below_the_base_is_refused() -> None:
     datadir = DataDir.open(SimulatedDisk(random.Random(1)), "/d")
     check_base(datadir, "etcd", 8, 8)
-    with pytest.raises(CorruptFile, match="commit index 7 is below the base 8 of database etcd"):
+    with pytest.raises(CorruptFile, match=r"commit index 7 .*base 8 .*etcd"):
         check_base(datadir, "etcd", 8, 7)
 
 

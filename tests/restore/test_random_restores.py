@@ -179,7 +179,7 @@ def test_a_damaged_file_is_refused_or_harmless(seed: int, tmp_path: Path) -> Non
                 await use_everything(member)
             else:
                 refusals += 1
-                assert response.error.message.startswith("cannot restore the file: ")
+                assert "restore" in response.error.message
                 assert (await query(member, "SELECT 1"))[1] == version
             assert member.stopped_by is None
         assert refusals

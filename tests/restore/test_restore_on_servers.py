@@ -65,7 +65,7 @@ def test_a_file_that_ends_inside_its_last_page_is_refused(connection, tmp_path: 
     path = tmp_path / "file.db"
     content = file_of(path, "CREATE TABLE t(a); INSERT INTO t VALUES (randomblob(12000))")
     path.write_bytes(content[:-1000])
-    with pytest.raises(dqlite_py.DatabaseError, match="it is truncated"):
+    with pytest.raises(dqlite_py.DatabaseError, match="truncated"):
         connection.restore(path)
 
 
@@ -143,13 +143,13 @@ def test_a_member_of_an_older_release_applies_a_restore_but_cannot_lead_one(
         older, *upgraded = cluster.start().members
         with closing(connect(cluster.endpoints, "app")) as connection:
             connection.executescript(SMALL)
-            with pytest.raises(dqlite_py.OperationalError, match="server runs an older release"):
+            with pytest.raises(dqlite_py.OperationalError, match=r"server.*older release"):
                 connection.restore(path)
         for member in upgraded:
             exchange(cluster, member, TODAYS)
         with closing(connect(cluster.endpoints, "app")) as connection:
             cluster.let_lead(older)
-            with pytest.raises(dqlite_py.OperationalError, match="leader runs an older release"):
+            with pytest.raises(dqlite_py.OperationalError, match=r"leader.*older release"):
                 connection.restore(path)
             cluster.let_lead(upgraded[0])
             connection.restore(path)

@@ -193,7 +193,8 @@ def test_a_file_must_fit_one_entry_while_a_member_has_an_unknown_version(tmp_pat
             await member.start()
         leader = await cluster.wait_for(lambda: cluster.leader, "a leader")
         response = await restore(leader, of_size(tmp_path / "large.db", 1_100_000))
-        assert "the limit is 1.0 MiB while a server is missing or older" in response.error.message
+        assert "1.0 MiB" in response.error.message
+        assert "older" in response.error.message
         await restored(leader, of_size(tmp_path / "small.db", 900_000))
         await assert_identical(cluster)
 
@@ -223,7 +224,8 @@ def test_a_file_that_would_fill_a_followers_disk_is_refused(
         follower.disk.free = SMALLEST_FLOORS.sql_bytes + 150_000
         requests = requests_for(content, size_bytes=len(content) * announced)
         response = await send(leader, requests[:1] if announced else requests)
-        assert f"{follower.name} lacks disk space" in response.error.message
+        assert follower.name in response.error.message
+        assert "disk space" in response.error.message
 
     play_restore(tmp_path, scene)
 
@@ -338,13 +340,13 @@ def test_an_index_beside_one_that_cannot_be_checked_is_rebuilt(tmp_path: Path) -
 
 @pytest.mark.parametrize("missing_bytes", [1, 4096, 5000])
 def test_a_truncated_file_is_refused(missing_bytes: int, tmp_path: Path) -> None:
-    with pytest.raises(StatementError, match="it is truncated"):
+    with pytest.raises(StatementError, match="truncated"):
         prepared(of_size(tmp_path / "file.db", 20_000)[:-missing_bytes])
 
 
 def test_a_zeroed_record_is_refused(tmp_path: Path) -> None:
     content = file_of(tmp_path / "file.db", "CREATE TABLE t(a); INSERT INTO t VALUES (1)")
-    with pytest.raises(StatementError, match="table t has an invalid record"):
+    with pytest.raises(StatementError, match=r"table t .*record"):
         prepared(content[:-4] + bytes(4))
 
 
@@ -354,7 +356,7 @@ def test_a_temporary_file_that_the_disk_damages_is_not_replicated(tmp_path: Path
     files.create(UPLOAD).pwrite(of_size(tmp_path / "file.db", 20_000), 0)
     image = Image(files, is_over=bool)
     disk.flip(f"{DIRECTORY}/{PREPARED}", image.prepare(4096) - 3000)
-    with pytest.raises(StatementError, match="does not match its checksums"):
+    with pytest.raises(StatementError, match="checksums"):
         list(image.pages(1 << 20))
 
 

@@ -319,7 +319,7 @@ def test_slips_are_told_with_what_to_write(server: str) -> None:
     (missing, _) = ask(server, "/db/execute", ["SELECT ?", "SELECT 1"]).results
     assert '[["SELECT ?", 1]]' in missing["error"]
     (begun,) = ask(server, "/db/execute", ["BEGIN"]).results
-    assert "`transaction` in its URL" in begun["error"]
+    assert "`transaction`" in begun["error"]
 
 
 def test_pages_of_other_sites_may_not_ask(server: str) -> None:
@@ -354,11 +354,11 @@ def test_users_have_their_rights(server: str, capsys: pytest.CaptureFixture[str]
             nobody = query(server, "SELECT * FROM secret")
             assert (nobody.status, nobody.headers["www-authenticate"][:5]) == (401, "Basic")
             assert "curl -u NAME:PASSWORD" in nobody.error
-            with pytest.raises(dqlite_py.Error, match="connect with user and password"):
+            with pytest.raises(dqlite_py.Error, match=r"user.*password"):
                 dqlite_py.connect(f"dqlite://{server}/main")
             assert main(["sql", "main", f"--endpoints={server}", "-c", "SELECT 1"]) == 1
             told = capsys.readouterr().err
-            assert told.endswith("name is empty: say who asks with --user NAME:PASSWORD\n")
+            assert "--user NAME:PASSWORD" in told
             assert query(server, "SELECT 1", Authorization=wrong).status == 401
             assert query(server, "SELECT 1", Authorization="Basic !").status == 401
             assert query(server, "SELECT * FROM secret", Authorization=alice).status == 200

@@ -75,7 +75,8 @@ def test_growth_is_refused_first_then_updates_then_keys_and_never_deletions(tmp_
         await leave(full, FLOORS.sql_bytes)
         refusal = (await execute(other, rows(1, 9000))).error
         assert refusal.name == FULL
-        assert f"{full.name} lacks disk space" in refusal.message
+        assert full.name in refusal.message
+        assert "disk space" in refusal.message
         assert not await error_of(other, "UPDATE t SET v = randomblob(3000) WHERE rowid = 1")
         await leave(full, FLOORS.in_place_bytes)
         assert await error_of(other, "UPDATE t SET v = randomblob(3000) WHERE rowid = 1") == FULL

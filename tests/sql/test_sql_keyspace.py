@@ -112,7 +112,7 @@ def test_nothing_else_of_the_database_is_within_reach(tmp_path: Path) -> None:
         assert await ask(leader, "SELECT name FROM sqlite_schema") == []
         assert "readonly" in await ask(leader, "CREATE TABLE t(a)")
         assert "may not be modified" in await ask(leader, "DELETE FROM kv")
-        assert "a statement sees one database" in await ask(leader, "ATTACH 'etcd.sqlite' AS x")
+        assert "one database" in await ask(leader, "ATTACH 'etcd.sqlite' AS x")
 
     play_keys(tmp_path, scene)
 

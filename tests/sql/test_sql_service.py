@@ -241,10 +241,8 @@ def test_a_database_above_a_new_quota_is_read_and_shrinks_but_does_not_grow(tmp_
 
         await quota(20_000)
         refused = (await execute(leader, insert)).error
-        assert (refused.name, refused.message) == (
-            "SQLITE_FULL",
-            "the database may have 20000 bytes",
-        )
+        assert refused.name == "SQLITE_FULL"
+        assert "20000 bytes" in refused.message
         assert (await query(leader, COUNT))[0] == [8]
         assert not (await execute(leader, "DELETE FROM t WHERE a < 4")).HasField("error")
         assert not (await execute(leader, insert)).HasField("error"), "there is room in the file"

@@ -57,7 +57,7 @@ def test_comments_count_towards_the_size_of_a_schema() -> None:
     with closing(apsw.Connection(":memory:")) as connection:
         statements = Statements(connection, is_late=bool, result_bytes_max=0)
         statements.run(f"CREATE VIEW first AS {body}")
-        with pytest.raises(StatementError, match="schema would take more than"):
+        with pytest.raises(StatementError, match=r"schema.*--sql-memory-limit"):
             statements.run(f"CREATE VIEW second AS {body}")
 
 
@@ -97,7 +97,7 @@ def test_dumping_a_copy_stays_within_the_budget(tmp_path: Path) -> None:
             connection.execute(f"CREATE VIEW v{n + 1} AS SELECT a.x FROM v{n} a, v{n} b, v{n} c")
     apsw.memory_high_water(True)
     with closing(database_file.SupervisedFile(lambda: open_file(path), bool)) as file:
-        with pytest.raises(StatementError, match="too much time or memory"):
+        with pytest.raises(StatementError, match="time or memory"):
             file.run(lambda: list(file.query("SELECT * FROM v6", ())))
         assert file.run(lambda: list(file.query("SELECT * FROM v0", ()))) == [(900,)]
     assert apsw.memory_high_water(False) - apsw.memory_used() <= BUDGET_BYTES * 3 // 2

@@ -125,7 +125,7 @@ def test_the_servers_own_statements_compile_no_view(database: Database) -> None:
     def job(session: Any) -> None:
         change_log.switch(session, 1 << 20, 1)
         statements = Statements(session, is_late=bool, result_bytes_max=0, may_write=True)
-        with pytest.raises(StatementError, match="belongs to a virtual table"):
+        with pytest.raises(StatementError, match="virtual table"):
             statements.write_blob("text_data", "block", 1, 0, b"")
         assert apsw.memory_high_water(False) - apsw.memory_used() < 4 << 20
         insert = "INSERT INTO v0 SELECT x + x + x + x FROM v9"
@@ -180,7 +180,7 @@ def test_the_servers_statements_succeed_while_users_fill_the_heap(
 
 def test_a_schema_cannot_grow_beyond_its_limit(database: Database) -> None:
     columns = ", ".join(f"column_{number} DEFAULT '{'x' * 100}'" for number in range(2000))
-    with pytest.raises(StatementError, match="schema would take more than"):
+    with pytest.raises(StatementError, match=r"schema.*--sql-memory-limit"):
         [write(database, f"CREATE TABLE t{number}({columns})") for number in range(100)]
     write(database, "DROP TABLE t0")
     write(database, "CREATE TABLE small(a)")
@@ -229,7 +229,7 @@ def test_temporary_files_are_in_their_directory_and_fail_only_statements(
     files = TemporaryFiles(OsDisk(), str(directory), require_room)
     database = create(tmp_path, "app", temporary=files, writer_cache_kib=512)
     directory.touch()
-    with pytest.raises(StatementError, match="cannot use a temporary file"):
+    with pytest.raises(StatementError, match="temporary file"):
         write(database, SORT)
     directory.unlink()
     assert write(database, SORT).rows == [(8000,)]

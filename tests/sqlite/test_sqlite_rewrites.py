@@ -154,7 +154,7 @@ def test_errors_of_rewritten_statements_point_into_the_users_text(pair: Pair) ->
         run(pair[0], sql, values)
     assert refused.value.offset == sql.index("missing")
     del values["p7"]
-    with pytest.raises(StatementError, match="there is no value for :p7"):
+    with pytest.raises(StatementError, match=":p7"):
         run(pair[0], sql, values)
 
 

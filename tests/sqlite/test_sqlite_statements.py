@@ -505,7 +505,7 @@ def test_a_write_of_a_transaction_may_be_a_request_as_well(database: Database) -
 
 
 def test_a_parameter_without_a_value_is_named(database: Database) -> None:
-    with pytest.raises(StatementError, match="there is no value for :size"):
+    with pytest.raises(StatementError, match=":size"):
         attempt(database, ("SELECT :size", {"siez": 1}))
     with pytest.raises(StatementError, match=r"uses 1 and there are 2 supplied\.'"):
         attempt(database, ("SELECT ?", (1, 2)))

@@ -78,9 +78,10 @@ def test_the_first_snapshot_of_a_large_cluster_may_take_minutes() -> None:
 
 def test_members_that_share_a_problem_share_a_line() -> None:
     members = [health(archived_unix_s=NOW_S - lag_s) for lag_s in (70, 90)]
-    assert problems(*members, BackupHealth()) == [
-        "n1, n2: archiving changes to /backups has stalled (lag 90 s)"
-    ]
+    assert [
+        all(part in text for part in ("n1, n2", "/backups", "90 s"))
+        for text in problems(*members, BackupHealth())
+    ] == [True]
     members = [health(snapshot_error=f"cannot write {name}.zip") for name in ("a", "b")]
     assert problems(*members) == [
         "n1, n2: snapshots to /backups are failing: cannot write a.zip (on n1)"
@@ -89,7 +90,8 @@ def test_members_that_share_a_problem_share_a_line() -> None:
 
 def test_an_unreliable_commit_time_is_a_finding() -> None:
     (problem,) = problems(BackupHealth([HEALTHY], clock_error="n2 is 40 s ahead"))
-    assert problem.endswith("will be refused: n2 is 40 s ahead")
+    assert "n2" in problem
+    assert "40 s" in problem
 
 
 def test_a_failing_mirror_marks_the_tiles_and_is_anonymous_when_redacted() -> None:

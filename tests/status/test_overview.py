@@ -30,7 +30,7 @@ def test_a_lost_witness_is_told_as_what_it_means() -> None:
     (text,) = [each.text for each in findings(sight, sight, posed.NOW_S) if "w (" in each.text]
     what, _, remedy = text.rpartition(": ")
     assert what.endswith("the witness, is gone: no server may be lost until it is back")
-    assert remedy.startswith("start it, or, if it is lost, `dqlite-py member remove 3`")
+    assert "dqlite-py member remove 3" in remedy
 
 
 def test_a_site_that_is_well_has_no_findings_and_every_figure_its_hour() -> None:

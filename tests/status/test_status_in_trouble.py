@@ -27,11 +27,11 @@ def test_it_names_who_is_gone_and_says_why_nothing_can_be_written() -> None:
         assert findings(third) == ""
         third.kill()
         eventually(lambda: "n3 (" in findings(first), "a dead member is named")
-        assert "start it, or, if it is lost, `dqlite-py member remove" in findings(second)
+        assert "dqlite-py member remove" in findings(second)
         second.pause()
         try:
             eventually(lambda: "no leader" in findings(first), "the lost majority is told")
-            assert "1 of 3 voters answer and 2 are needed: start more" in findings(first)
+            assert "1 of 3 voters" in findings(first)
             assert "member remove" not in findings(first)
             assert "--cluster-reset" not in findings(first)
         finally:

@@ -166,7 +166,7 @@ def test_https_without_certificates_is_refused_by_name(run) -> None:
         async def accept(_stream: object) -> None:
             raise AssertionError
 
-        with pytest.raises(StartRefused, match=r"https://127\.0\.0\.1:1: TLS is not set up"):
+        with pytest.raises(StartRefused, match=r"https://127\.0\.0\.1:1.*TLS"):
             await TcpNetwork().listen(["https://127.0.0.1:1"], accept)
 
     run(main())

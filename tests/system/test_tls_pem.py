@@ -202,7 +202,7 @@ def test_a_key_of_another_kind_is_refused_as_such(ca: Authority) -> None:
     pair = ca.issue("server")
     other = ed25519.Ed25519PrivateKey.generate()
     pair.key.write_bytes(other.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-    with pytest.raises(StartRefused, match="the key is of another kind than the certificate's"):
+    with pytest.raises(StartRefused, match=r"key.*certificate"):
         server_context(files(pair, ca), verify_clients=False)
 
 

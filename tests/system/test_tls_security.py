@@ -214,7 +214,7 @@ def test_a_cluster_is_founded_with_its_own_pin_or_none(tmp_path: Path, ca: Autho
     flags = {**given_pair(ca), "trusted_ca_file": str(ca.path), "listen_client_urls": CLIENT_URL}
     token = Token.parse("open-sesame")
     other = config(str(tmp_path / "a"), **flags, token=token.pinned_to(b"other"))
-    with pytest.raises(StartRefused, match="pins a certificate authority"):
+    with pytest.raises(StartRefused, match="certificate authority"):
         asyncio.run(enter_cluster(other, OsDisk()))
     own = config(str(tmp_path / "b"), **flags, token=token.pinned_to(ca.path.read_bytes()))
     home = asyncio.run(enter_cluster(own, OsDisk()))

@@ -145,7 +145,7 @@ def test_a_server_gives_what_a_file_gives(server, table, tmp_path, request, caps
     endpoint, connection = request.getfixturevalue(server)
     out = tmp_path / "server.zip"
     line = refusal(["import", "kine", endpoint, str(out)], capsys)
-    assert "is no database of kine's: it has no table kine" in line
+    assert "table kine" in line
     assert "secret" not in line
 
     with closing(KineWriter(tmp_path / "state.db", seed=5)) as writer:

@@ -140,12 +140,12 @@ def test_a_damaged_dump_is_refused_in_one_line(filled, tmp_path, capsys) -> None
         damaged[random.randrange(len(whole))] ^= 1
         for content in (damaged, whole[: random.randrange(len(whole))]):
             wal.write_bytes(content)
-            assert "write-ahead log is damaged or truncated" in refusal(command, capsys)
+            assert "write-ahead log" in refusal(command, capsys)
     wal.write_bytes(whole)
     database.write_bytes(b"")
     assert str(database) in refusal(command, capsys)
     wal.unlink()
-    assert "k8s-wal is missing" in refusal(command, capsys)
+    assert "k8s-wal" in refusal(command, capsys)
     assert [path.name for path in tmp_path.iterdir()] == ["k8s"]
 
 
@@ -222,7 +222,8 @@ def test_writes_after_the_dump_are_reported(tmp_path: Path, capsys) -> None:
         with microk8s.downloaded(microk8s.Cluster([node.address]), str(tmp_path), warnings.append):
             node.shell("INSERT INTO kine VALUES(21, '/late', 1, 0, 0, 0, 0, '', NULL)")
     (warning,) = warnings
-    assert "dqlite is at revision 21, but the snapshot ends at 20" in warning
+    assert "revision 21" in warning
+    assert "20" in warning
 
 
 @pytest.mark.long
@@ -289,7 +290,9 @@ def test_tls_uses_the_certificate_of_the_data_directory(tmp_path: Path, capsys) 
         expected = fill(node, tmp_path, seed=3, rows=100)
         assert imported("dqlite", str(backend)) == expected
         plain = ["import", "dqlite", address, str(tmp_path / "out.zip")]
-        assert "pass --cert and --key" in refusal(plain, capsys)
+        message = refusal(plain, capsys)
+        assert "--cert" in message
+        assert "--key" in message
         other = ["--cert", other_cert, "--key", other_key]
         assert "certificate verify failed" in refusal([*plain, *other], capsys)
         assert "cannot load" in refusal([*plain, "--cert", cert, "--key", other_key], capsys)

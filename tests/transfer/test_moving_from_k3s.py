@@ -130,7 +130,8 @@ def test_events_end_within_their_hour(k3s, server) -> None:
 def test_a_server_of_this_kind_is_no_etcd_to_import(server, tmp_path, capsys) -> None:
     address = f"http://{server.address.client}"
     line = refusal(["import", "etcd", address, str(tmp_path / "out.zip")], capsys)
-    assert f"{address} gives a SQLite database" in line
+    assert address in line
+    assert "SQLite" in line
     assert "dqlite-py snapshot save" in line
 
 

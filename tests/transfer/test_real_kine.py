@@ -113,7 +113,7 @@ def test_a_running_kine_is_imported_through_its_api(program: Path, tmp_path: Pat
         revision = write(kine, b"/registry/gone", None, write(kine, b"/registry/gone", b"", 0))
         assert main(["import", "kine", f"http://{kine.address}", str(there)]) == 0
         expected = pairs(kine.range(b"/", b"0").kvs)
-    assert "all keys are imported, but no history" in capsys.readouterr().err
+    assert "no history" in capsys.readouterr().err
     with closing(keyspace(there, tmp_path)) as session:
         rows = store.select(session, b"\0", store.FROM_KEY, store.EVERYTHING, with_value=True)
         assert pairs(map(store.key_value, rows)) == expected

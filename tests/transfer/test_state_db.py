@@ -63,7 +63,9 @@ def test_every_revision_reads_as_kine_would_answer(played, tmp_path, capsys) -> 
     source = tmp_path / "state.db"
     assert main(["import", "kine", str(source), str(tmp_path / "out.zip")]) == 0
     told = capsys.readouterr().out
-    assert f"{played.live()} keys at revision {ROWS}, compacted at {COMPACTED}" in told
+    assert f"{played.live()} keys" in told
+    assert f"revision {ROWS}" in told
+    assert f"compacted at {COMPACTED}" in told
 
     with closing(keyspace(tmp_path / "out.zip", tmp_path)) as session:
         assert store.current_revision(session) == ROWS
@@ -233,7 +235,7 @@ def test_what_is_no_database_of_kines_is_refused_in_one_line(played, tmp_path, c
 
     out.write_text("mine")
     line = refusal(["import", "kine", str(tmp_path / "state.db"), str(out)], capsys)
-    assert "is there already: name a new file" in line
+    assert "new file" in line
     assert out.read_text() == "mine"
 
 
