@@ -1,4 +1,7 @@
-"""Everything a member keeps on disk besides the databases: see DESIGN.md."""
+"""The data directory and the Raft log: all persistent state of a member except the databases.
+
+DESIGN.md describes the file formats and the crash recovery.
+"""
 
 from __future__ import annotations
 

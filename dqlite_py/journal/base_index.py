@@ -1,4 +1,7 @@
-"""One database's base index: every entry up to it is contained in the main database file."""
+"""The file that records a database's base index.
+
+The main database file contains the effect of every log entry up to the base index.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +20,21 @@ _BODY: Final = struct.Struct("<QQ")
 
 @dataclass(frozen=True, slots=True)
 class BaseIndex:
-    """Up to where the main file holds everything, and its last entry that carried frames."""
+    """The log position up to which a database's main file is complete.
+
+    ``last_frames_index`` is the last entry at or before ``index`` that changed this database.
+    """
 
     index: int
     last_frames: int
-    note: bytes = b""  # of that entry, if it is known; a ``SumsFile`` keeps it
+    note: bytes = b""  # of entry ``last_frames_index``, if known; persisted by ``ChecksumFile``
 
 
 def load(disk: Disk, path: str) -> BaseIndex | None:
-    """Return the base index stored in ``path``, ``None`` if absent.
+    """Return the base index stored in ``path``, or ``None`` if the file does not exist.
 
-    It is a lower bound: the file may contain later pages, and replaying full page images from
-    here is idempotent. Raises CorruptFile, NewerFormat or DiskFailed.
+    The index is a lower bound: the database file may contain newer pages, and replaying full page
+    images from the base is idempotent. Raises CorruptFile, NewerFormat or DiskFailed.
     """
     body = load_sealed(disk, path, _MAGIC, VERSION)
     if body is None:
@@ -39,8 +45,8 @@ def load(disk: Disk, path: str) -> BaseIndex | None:
 
 
 def store(disk: Disk, path: str, base: BaseIndex) -> None:
-    """Record ``base``; durable on return.
+    """Durably write ``base`` to ``path``.
 
-    Ordering: after the database file's own fsync, before the log is trimmed. Raises DiskFailed.
+    Call this after the database file is synced and before the log is compacted. Raises DiskFailed.
     """
     store_sealed(disk, path, _MAGIC, VERSION, _BODY.pack(base.index, base.last_frames))

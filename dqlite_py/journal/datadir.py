@@ -1,4 +1,4 @@
-"""The data directory: lock, identity, token, where everything lies, and files replaced whole."""
+"""The data directory: its layout, lock, member identity, token and small state files."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ _CHECKED: Final = struct.Struct("<4sII")
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who this member is; written once, when the directory joins a cluster."""
+    """The cluster ID, member ID and name of this member; stored when it joins a cluster."""
 
     cluster_id: int
     member_id: int
@@ -76,11 +76,13 @@ class DataDir:
     def open(cls, disk: Disk, path: str, *, cluster_id: int | None = None) -> DataDir:
         """Create ``path`` if needed (mode 0700), lock it and read its identity.
 
-        ``identity`` is ``None`` in a directory that belongs to no cluster yet; databases without
-        one are a member's that lost it. Nothing in an existing directory is changed, and the names
-        in it are durable on return. Raises DataDirInUse when a running server holds it,
-        StartRefused when ``cluster_id`` is given and the directory belongs to another cluster,
-        NewerFormat, CorruptFile, DiskFailed.
+        ``identity`` is ``None`` if the directory does not belong to a cluster yet. A directory with
+        databases but no identity file is reported as corrupt. Existing files are not modified, and
+        all directory entries are durable on return.
+
+        Raises DataDirInUse if a running server holds the lock, and StartRefused if ``cluster_id``
+        is given and the directory belongs to another cluster. Also raises NewerFormat, CorruptFile
+        and DiskFailed.
         """
         try:
             disk.mkdir(path)
@@ -108,59 +110,61 @@ class DataDir:
 
     @staticmethod
     def has_identity(disk: Disk, path: str) -> bool:
-        """Tell whether ``path`` belongs to a cluster, without touching it."""
+        """Return whether the directory ``path`` belongs to a cluster, without opening or locking
+        it.
+        """
         return disk.exists(f"{path}/{IDENTITY_FILE}")
 
     @property
     def raft_path(self) -> str:
-        """Where the Raft log lies."""
+        """The directory of the Raft log."""
         return f"{self.path}/{RAFT_DIRECTORY}"
 
     @property
     def databases_path(self) -> str:
-        """Where the generations of database files lie."""
+        """The directory that has one subdirectory for each generation of database files."""
         return f"{self.path}/{DATABASES_DIRECTORY}"
 
     def generation_path(self, generation: int) -> str:
-        """Where the database files of ``generation`` lie."""
+        """Return the directory of the database files of ``generation``."""
         return f"{self.databases_path}/{generation}"
 
     def database_path(self, generation: int, name: str) -> str:
-        """Return the main file of database ``name``."""
+        """Return the path of the main file of database ``name``."""
         return f"{self.generation_path(generation)}/{name}.sqlite"
 
     def base_path(self, generation: int, name: str) -> str:
-        """Return the base index file of database ``name``."""
+        """Return the path of the base index file of database ``name``."""
         return f"{self.generation_path(generation)}/{name}.base"
 
     def sums_path(self, generation: int, name: str) -> str:
-        """Return the file of checksums of database ``name``."""
+        """Return the path of the page checksum file of database ``name``."""
         return f"{self.generation_path(generation)}/{name}.sums"
 
     def undo_path(self, generation: int, name: str) -> str:
-        """Return the file of pages that a checkpoint of database ``name`` writes over."""
+        """Return the path of the undo file, which saves pages before a checkpoint overwrites them."""
         return f"{self.generation_path(generation)}/{name}.undo"
 
     @property
     def token_path(self) -> str:
-        """Where the token lies that lets others join."""
+        """The path of the cluster token, which new members need to join."""
         return f"{self.path}/{TOKEN_FILE}"
 
     @property
     def pki_path(self) -> str:
-        """Where certificates of the server's own making lie."""
+        """The directory of the certificates that the server generates itself."""
         return f"{self.path}/{PKI_DIRECTORY}"
 
     @property
     def authority_path(self) -> str:
-        """Where the bundle lies that vouches for the client port, if there is one."""
+        """The path of the CA bundle that verifies the client port. The file may not exist."""
         return f"{self.pki_path}/{AUTHORITY_FILE}"
 
     def store_identity(self, identity: Identity) -> None:
-        """Make this directory a member's; durable on return.
+        """Durably write the identity file, which makes this the data directory of a member.
 
-        Ordering: the last step of setting a member up; until it has happened a start treats the
-        directory as new. Raises DiskFailed.
+        This must be the last step of initializing a member: until then, a starting server treats
+        the directory as new. Raises DiskFailed.
         """
         self.store_document(
             IDENTITY_FILE,
@@ -173,7 +177,7 @@ class DataDir:
         self.identity = identity
 
     def load_token(self) -> str | None:
-        """Return the stored token, ``None`` if there is none.
+        """Return the stored cluster token, or ``None`` if there is none.
 
         Raises CorruptFile, NewerFormat or DiskFailed.
         """
@@ -181,17 +185,17 @@ class DataDir:
         return None if data is None else token_file.decode(self.token_path, data)
 
     def store_token(self, token: str) -> None:
-        """Store the token, readable by the owner only; durable on return. Raises DiskFailed."""
+        """Durably write the cluster token, readable only by the file's owner. Raises DiskFailed."""
         self._replace(self.token_path, token_file.encode(token))
 
     def close(self) -> None:
-        """Release the lock."""
+        """Release the lock on the data directory."""
         self._release()
 
     def load_document(self, name: str) -> dict[str, Any] | None:
-        """Return the fields of a small file, ``None`` if there is none.
+        """Return the fields of the JSON state file ``name``, or ``None`` if it does not exist.
 
-        Raises CorruptFile when any byte differs from what was stored, NewerFormat or DiskFailed.
+        Raises CorruptFile if any byte differs from what was stored, NewerFormat or DiskFailed.
         """
         path = f"{self.path}/{name}"
         data = self._read(path)
@@ -209,11 +213,12 @@ class DataDir:
         return document
 
     def has_document(self, name: str) -> bool:
-        """Tell whether there is a small file of this name."""
+        """Return whether the state file ``name`` exists."""
         return self._disk.exists(f"{self.path}/{name}")
 
     def store_document(self, name: str, fields: Mapping[str, Any]) -> None:
-        """Make ``fields``, plain values, the content of a small file; durable on return.
+        """Atomically and durably write ``fields``, which are JSON values, to the state file
+        ``name``.
 
         Raises DiskFailed.
         """
@@ -222,7 +227,7 @@ class DataDir:
         self._replace(f"{self.path}/{name}", _text(document))
 
     def remove_document(self, name: str) -> None:
-        """Remove a small file, if it is there; durable on return. Raises DiskFailed."""
+        """Durably remove the state file ``name`` if it exists. Raises DiskFailed."""
         path = f"{self.path}/{name}"
         try:
             if self._disk.exists(path):
@@ -234,9 +239,9 @@ class DataDir:
     def _sync_names(self) -> None:
         """Sync the directories in which the previous process may have left an unsynced rename.
 
-        The content of a small file is always synced before the file gets its name. But a process
-        that stopped after the rename leaves a manifest, identity or token that the next one acts
-        on, and that a power cut would take back.
+        The content of a state file is always synced before the rename. But a process that stopped
+        right after the rename leaves a manifest, identity or token that the next process acts on,
+        and that a power failure could still undo.
         """
         try:
             for folder in (self.path, self.databases_path, self.pki_path):
@@ -257,7 +262,7 @@ class DataDir:
             raise CorruptFile(path=path, detail="not an identity file") from error
 
     def _require_no_databases(self) -> None:
-        """Setting a member up begins by removing what is there: never someone's databases."""
+        """Refuse a directory with databases but no identity: initialization would delete them."""
         try:
             generations = []
             if self._disk.exists(self.databases_path):
@@ -272,7 +277,7 @@ class DataDir:
             )
 
     def _require_own_log(self) -> None:
-        """As little may it remove what somebody else keeps in a folder of this name."""
+        """Refuse a log directory with another program's files: initialization would delete them."""
         try:
             found = self._disk.listdir(self.raft_path) if self._disk.exists(self.raft_path) else []
         except OSError as error:
@@ -306,7 +311,7 @@ class DataDir:
 
 
 def _check(document: dict[str, Any]) -> str:
-    """Return the checksum of everything but the checksum."""
+    """Return the CRC-32 of all fields of a state file except its ``check`` field."""
     content = {key: value for key, value in document.items() if key != "check"}
     return f"{crc32(json.dumps(content, sort_keys=True).encode()):08x}"
 
@@ -315,12 +320,12 @@ def _text(document: dict[str, Any]) -> bytes:
     return (json.dumps(document, indent=2, sort_keys=True) + "\n").encode()
 
 
-# --- sealed files: magic, version, length, checksum, body -----------------------------------------
+# --- checksummed binary files: magic, version, length, checksum, body -----------------------------
 def load_sealed(disk: Disk, path: str, magic: bytes, version: int) -> bytes | None:
-    """Return the body of ``path``, ``None`` if there is no such file.
+    """Verify a file written by ``store_checksummed`` and return its body; ``None`` if it is absent.
 
-    Raises CorruptFile when any byte differs from what was stored, NewerFormat when the file is
-    whole but of a later version, DiskFailed.
+    Raises CorruptFile if any byte differs from what was stored, NewerFormat if the file is intact
+    but has a later format version, and DiskFailed.
     """
     try:
         data = disk.read(path)
@@ -343,9 +348,9 @@ def load_sealed(disk: Disk, path: str, magic: bytes, version: int) -> bytes | No
 
 
 def store_sealed(disk: Disk, path: str, magic: bytes, version: int, body: bytes) -> None:
-    """Durably replace ``path``; after a crash it holds the old or the new body, whole.
+    """Atomically and durably replace ``path`` with ``body`` and a header that has its checksum.
 
-    Raises DiskFailed.
+    After a crash the file has either the old or the new content. Raises DiskFailed.
     """
     checked = _CHECKED.pack(magic, version, len(body))
     header = _HEADER.pack(magic, version, len(body), crc32(body, crc32(checked)))

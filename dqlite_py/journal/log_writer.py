@@ -1,4 +1,4 @@
-"""The writing half of the log: one thread, private state, one write and one sync per call."""
+"""The write side of the Raft log. It runs on one thread and does one write and one sync per call."""
 
 from __future__ import annotations
 
@@ -21,18 +21,19 @@ from dqlite_py.raft import Entry, HardState
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 
-# Entries leave the last 1/256 of a segment free. When no new segment can be made, that space takes
-# the commit index without which no checkpoint can free the log.
+# Entries never use the last 1/256 of a segment. When no new segment can be created, that space
+# still takes the commit index, which a checkpoint needs before it can compact the log.
 _STATE_SHARE: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
 class StorageLimits:
-    """Sizes of the log, in bytes.
+    """Size settings of the Raft log, in bytes.
 
-    ``first_segment_bytes`` is the length of a segment for which none was prepared: small, because
-    its zeroing is waited for. ``step_bytes`` is how much one ``prepare`` call zeroes.
-    ``reserve_bytes`` is the ballast that is held for a full disk; see ``reserve.py``.
+    ``first_segment_bytes`` is the length of a segment that is created on demand because no spare is
+    ready. It is small because the writer waits while it is zeroed. ``zeroing_step_bytes`` is how
+    much one ``prepare_spare`` call zeroes. ``reserve_bytes`` is the size of the ballast file that
+    is set aside for a full disk; see ``reserve.py``.
     """
 
     segment_bytes: int = 16 << 20
@@ -43,10 +44,10 @@ class StorageLimits:
 
 
 class AppendBatch(NamedTuple):
-    """What Raft asks to store in one go.
+    """The entries and hard state that one Raft append asks the log to store.
 
-    The first entry replaces whatever the log holds at its index and beyond. ``must_sync`` is false
-    when only the commit index changed.
+    The first entry replaces all entries at its index and after it. ``must_sync`` is false if only
+    the commit index changed.
     """
 
     entries: Sequence[Entry] = ()
@@ -55,10 +56,10 @@ class AppendBatch(NamedTuple):
 
 
 class WriteResult(NamedTuple):
-    """What ``write`` did; to be given to ``publish`` in the order of the writes.
+    """The result of a log write. Pass the results to ``RaftStorage.publish`` in write order.
 
-    ``new_segment`` is set when the batch began one. ``written_bytes`` is 0 and ``synced`` false
-    when nothing had to reach the disk.
+    ``new_segment`` is true if the write started a segment. If nothing had to be written,
+    ``written_bytes`` is 0 and ``synced`` is false.
     """
 
     segment: Segment
@@ -71,14 +72,14 @@ class WriteResult(NamedTuple):
 
 
 class LogWriter:
-    """Appends batches. Every method blocks and belongs to one thread.
+    """Appends batches to the segment files. All methods block and must run on the same thread.
 
-    After a DiskFailed every later call fails too: what a failed sync left on the disk is unknown,
-    and a second sync that succeeds proves nothing.
+    After a DiskFailed, every later call fails too: the state of the file after a failed sync is
+    unknown, and a second sync that succeeds does not prove that the data was written.
 
-    DiskFull is the exception. The call has no effect, and the writer stays usable: before it writes
-    anything else, it durably erases whatever the failed call may have left. A crash before that
-    finds the failed batch whole, torn or absent, as it does any batch that was not acknowledged.
+    DiskFull is the exception. The call has no effect and the writer stays usable: before its next
+    write, it durably erases whatever the failed call left. After a crash in between, the failed
+    batch is complete, torn or absent, like any batch that was not acknowledged.
     """
 
     def __init__(
@@ -97,24 +98,26 @@ class LogWriter:
         self._unwritten: HardState | None = None
         self._ends_with_entries = bool(segments)
         self._failed: DiskFailed | None = None
-        self._torn_end = 0  # a failed write may have left bytes from ``_end`` up to here
+        self._torn_end = 0  # a failed write may have left bytes from ``_end`` up to this offset
         self._void: list[str] = []  # files whose removal is not durable yet
-        self.bytes_written = 0  # by ``write``
+        self.bytes_written = 0  # total for ``write`` calls
 
     @property
     def unallocated_bytes(self) -> int:
-        """How much the log lacks of two empty segments; callable from any thread.
+        """The disk space that the log would need to have two empty segments. Thread-safe.
 
-        Free space falls by a segment at a time. Free space minus this falls as entries are written.
+        The free disk space drops by a whole segment at a time. The free space minus this value
+        drops smoothly as entries are written.
         """
         unused_bytes = max(0, self._segments[-1].header.length - self._end)
         return max(0, 2 * self._limits.segment_bytes - unused_bytes - self._spares.allocated_bytes)
 
     def write(self, batches: Sequence[AppendBatch]) -> WriteResult:
-        """Append all batches as one; durable on return if any of them must be.
+        """Append all ``batches`` in one write, which is durable on return.
 
-        A hard state of which only the commit index changed waits for the next call that writes:
-        losing it in a crash costs nothing, and so every batch on disk was synced before the next.
+        If only the commit index changed, nothing is written until the next call that has to write.
+        Losing a commit index in a crash is harmless, and this way every batch on disk was synced
+        before the next one was written.
         """
         if self._failed is not None:
             raise self._failed
@@ -130,17 +133,18 @@ class LogWriter:
         try:
             result = self._append(entries, self._unwritten)
         except DiskFull:
-            self._unwritten = unwritten  # its commit index may cover entries that are not written
+            # The new commit index may cover entries that were not written.
+            self._unwritten = unwritten
             raise
         self.bytes_written += result.written_bytes
         return result
 
     def store_hard_state(self, hard_state: HardState) -> WriteResult:
-        """Append ``hard_state``; durable on return. Term and commit index never go back."""
+        """Durably append ``hard_state``. The stored term and commit index never decrease."""
         return self.write((AppendBatch(hard_state=hard_state),))
 
     def store_commit(self, commit: int) -> WriteResult:
-        """Make a commit index of at least ``commit`` durable; nothing to do if one is."""
+        """Durably store the commit index ``commit``, unless the stored one is already as high."""
         self._require_healthy()
         if commit <= self._hard_state.commit:
             return WriteResult(self._segments[-1], (), (), None, False, 0, False)
@@ -148,11 +152,14 @@ class LogWriter:
         return self.store_hard_state(HardState(current.term, current.vote, commit))
 
     def drop_below(self, index: int) -> tuple[list[int], str | None]:
-        """Remove the leading segments that hold no entry above ``index``.
+        """Remove the oldest segments that contain no entry after ``index``.
 
-        One directory sync each, oldest first, so that what a crash leaves has no hole. The newest
-        segment always stays. Returns their numbers, and the new path of one that was kept to become
-        a spare. If even a removal lacks space, a later call removes the remaining segments.
+        Segments are removed oldest first with a directory sync after each, so a crash leaves no
+        gap. The newest segment is never removed. If even a removal fails for lack of space, a later
+        call removes the remaining segments.
+
+        Returns the sequence numbers of the removed segments, and the new path of a segment that was
+        renamed for reuse as a spare, if any.
         """
         self._require_healthy()
         dropped: list[int] = []
@@ -178,7 +185,7 @@ class LogWriter:
         return new_path
 
     def _clean_up(self) -> None:
-        """Durably erase a batch whose write failed, and remove segments that no longer count."""
+        """Durably erase the remains of a failed write, and remove obsolete segment files."""
         try:
             if self._torn_end:
                 write_zeros(self._segments[-1].file, self._end, self._torn_end)
@@ -193,9 +200,10 @@ class LogWriter:
             raise self._fail(self._directory, error) from error
 
     def restart_at(self, index: int, term: int) -> WriteResult:
-        """Begin a log whose first entry will be ``index + 1``; durable on return.
+        """Durably start an empty log whose first entry will be ``index + 1``.
 
-        The new segment declares all earlier ones void before they are removed.
+        The header of the new segment marks all earlier segments as obsolete before they are
+        removed.
         """
         self._require_healthy()
         current = self._unwritten or self._hard_state
@@ -211,10 +219,10 @@ class LogWriter:
         return result
 
     def close(self) -> None:
-        """Record that the last batch is durable, together with the last commit index."""
+        """Append a final batch, which has the last commit index and proves earlier ones durable."""
         behind = self._ends_with_entries or self._unwritten is not None
         if behind and self._failed is None:
-            with suppress(DiskFull):  # the next start then finds what a crash leaves
+            with suppress(DiskFull):  # the next start then recovers as after a crash
                 self._append((), self._unwritten)
 
     def _append(self, entries: Sequence[Entry], hard_state: HardState | None) -> WriteResult:
@@ -243,7 +251,7 @@ class LogWriter:
         *,
         restarts_at: tuple[int, int] | None = None,
     ) -> WriteResult:
-        """Write header and first batch into a spare, sync it, and only then give it its name."""
+        """Write the header and first batch into a spare, sync it, then rename it to a segment."""
         repeated = hard_state or self._hard_state
         needed = DATA_START + batch_bytes_at_most(entries)
         needed += needed // (_STATE_SHARE - 1)
@@ -263,7 +271,7 @@ class LogWriter:
             self._disk.sync_dir(self._directory)
         except OSError as error:
             spare.file.close()
-            self._void += [spare.path, path]  # it has one of these names
+            self._void += [spare.path, path]  # the rename may or may not have happened
             raise self._fail(path, error) from error
         segment = Segment(header, path, spare.file)
         self._segments.append(segment)
@@ -283,11 +291,12 @@ class LogWriter:
         if entries:
             last = entries[-1]
             self._last_index, self._last_term = last.index, last.term
-            for entry in entries:  # which may replace earlier ones
+            # An entry may replace earlier ones, so the last is not always the highest.
+            for entry in entries:
                 segment.max_index = max(segment.max_index, entry.index)
 
     def _check(self, entries: Sequence[Entry], hard_state: HardState | None) -> None:
-        """Refuse what would make the log contradict itself."""
+        """Raise InvariantBroken for a gap, a replaced committed entry or a commit beyond the log."""
         last = self._last_index
         commit = self._hard_state.commit
         for entry in entries:
@@ -311,7 +320,7 @@ class LogWriter:
 
 
 def _merge(current: HardState, new: HardState) -> HardState:
-    """Return ``new``, except that no part of it goes back behind ``current``."""
+    """Return ``new``, but never with a lower term or commit index, or without a vote already cast."""
     commit = max(current.commit, new.commit)
     if new.term < current.term or (new.term == current.term and new.vote == 0):
         return HardState(current.term, current.vote, commit)

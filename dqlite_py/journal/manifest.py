@@ -1,4 +1,4 @@
-"""The log's start: position, configuration and the node's own record, replaced as one."""
+"""The manifest file, which records where the Raft log starts and the state at that point."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ _MAGIC: Final = b"DQPM"
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """What the member's state rests on at ``index``, the entry before the log's first.
+    """The member's state at ``index``, the last entry that was compacted out of the log.
 
-    ``generation`` names the directory of the database files; ``payload`` is opaque here (members
-    and database catalogue). All of it changes in one file replacement, so that databases, log
-    start and configuration can not disagree after a crash.
+    ``generation`` names the directory of the database files. ``payload`` holds the members and the
+    database catalog, and is opaque to this package. All fields change in one atomic file
+    replacement, so the databases, the log start and the Raft configuration cannot disagree after a
+    crash.
     """
 
     generation: int
@@ -33,7 +34,7 @@ class Manifest:
 
 
 def load(disk: Disk, directory: str) -> Manifest | None:
-    """Return the manifest in ``directory``, ``None`` if it was never stored.
+    """Return the manifest in ``directory``, or ``None`` if none was ever stored.
 
     Raises CorruptFile, NewerFormat or DiskFailed.
     """
@@ -51,10 +52,10 @@ def load(disk: Disk, directory: str) -> Manifest | None:
 
 
 def store(disk: Disk, directory: str, manifest: Manifest) -> None:
-    """Make ``manifest`` the current one; durable on return.
+    """Atomically and durably replace the manifest in ``directory``.
 
-    Ordering: whatever it promises (database files, base indexes) must be durable before; log
-    trimming comes after. Raises DiskFailed.
+    The database files and base indexes that the manifest refers to must already be durable. Compact
+    the log only afterwards. Raises DiskFailed.
     """
     start = manifest.index, manifest.term, manifest.conf_state
     body = msgpack.packb((manifest.generation, *start, manifest.payload))

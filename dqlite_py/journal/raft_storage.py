@@ -1,4 +1,4 @@
-"""The Raft log on disk: written by a worker thread, read by the core on the event loop."""
+"""The Raft log on disk. A worker thread writes it, and the Raft core reads it on the event loop."""
 
 from __future__ import annotations
 
@@ -26,23 +26,23 @@ from dqlite_py.seams import Disk
 
 @dataclass(frozen=True, slots=True)
 class Compaction:
-    """What ``compact`` removed; to be given to ``publish_compact``."""
+    """The result of ``RaftStorage.compact``, to be passed to ``publish_compact``."""
 
     manifest: Manifest
     dropped: Sequence[int]
-    reusable: str | None = None  # the new path of a dropped segment that is to become a spare
+    reusable: str | None = None  # the new path of a dropped segment that will become a spare
 
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """The fresh log made by ``install``; to be given to ``publish_install``."""
+    """The empty log that ``RaftStorage.install`` created, to be passed to ``publish_install``."""
 
     manifest: Manifest
     result: WriteResult
 
 
 class RecentEntries:
-    """The youngest contiguous entries of the log, within a number of bytes."""
+    """A cache of the most recent contiguous log entries, limited in bytes."""
 
     _OVERHEAD_BYTES = 160  # a Python entry, its bytes object and its slot in the table
 
@@ -54,7 +54,7 @@ class RecentEntries:
         self._bytes = 0
 
     def add(self, entries: Iterable[Entry]) -> None:
-        """Add entries in log order; one at an index present replaces it and all after it."""
+        """Add entries in log order. An entry replaces the cached entries from its index on."""
         held = self._entries
         for entry in entries:
             index = entry.index
@@ -68,18 +68,18 @@ class RecentEntries:
             self._first += 1
 
     def drop_prefix(self, index: int) -> None:
-        """Forget entries up to and including ``index``."""
+        """Evict the entries up to and including ``index``."""
         while self._first <= index and self._first < self._next:
             self._remove(self._first)
             self._first += 1
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Evict all entries."""
         self._entries.clear()
         self._first = self._next = self._bytes = 0
 
     def get(self, index: int) -> Entry | None:
-        """Return the entry at ``index`` if it is held."""
+        """Return the entry at ``index``, or ``None`` if it is not cached."""
         return self._entries.get(index)
 
     def _cut_to(self, index: int) -> None:
@@ -96,12 +96,13 @@ class RecentEntries:
 
 
 class RaftStorage:
-    """What a ``LogReader`` needs but snapshots, over segment files.
+    """The Raft log in segment files. It implements ``LogReader`` except for snapshots.
 
-    Two threads: *worker* methods block and must not overlap each other; *loop* methods run on the
-    event loop and see only what was published, in the order in which it was done. The worker's
-    ``write``, ``store_hard_state`` and ``store_commit`` are ``LogWriter``'s; ``prepare``, which
-    may have a thread of its own, is ``SparePool``'s.
+    Two threads use it. Worker methods block and must not run concurrently with each other. Event
+    loop methods see only results that were published, which must happen in the order of the writes.
+
+    The worker methods ``write``, ``store_hard_state`` and ``store_commit`` are those of
+    ``LogWriter``. ``prepare_spare`` is ``SpareSegmentPool.prepare`` and may run on a third thread.
     """
 
     def __init__(
@@ -137,14 +138,17 @@ class RaftStorage:
         *,
         create: bool = True,
     ) -> RaftStorage:
-        """Read the log back; blocking, before any other call.
+        """Recover the log in ``directory`` and open it. This call blocks.
 
-        Entries up to ``manifest.index`` are compacted. A log that does not reach it, or has
-        another term there, is what a crash leaves between storing a received snapshot's manifest
-        and ``install``: it is begun anew behind the manifest, with term and vote kept. With
-        ``create`` false a directory without segments is refused, because term and vote are lost:
-        pass it once the member's identity is stored. Raises CorruptFile (DamagedTail when only
-        the last batch is concerned), NewerFormat, DiskFailed; the files are unchanged then.
+        Entries up to ``manifest.index`` count as compacted. If the log does not reach that index or
+        has another term there, the process crashed between storing a received snapshot's manifest
+        and ``install``. The log is then restarted after the manifest, and keeps its term and vote.
+
+        Pass ``create=False`` once the member's identity is stored. A directory without segments is
+        then refused, because the term and vote are lost.
+
+        Raises CorruptFile (DamagedTail if only the last batch is affected), NewerFormat or
+        DiskFailed, and leaves the files unchanged in these cases.
         """
         limits = limits or StorageLimits()
         reserve = Reserve(disk, directory, limits.reserve_bytes)
@@ -175,26 +179,24 @@ class RaftStorage:
         return storage
 
     def _accept(self) -> None:
-        """Start behind the manifest, which covers only what was committed."""
+        """Drop the entries that the manifest covers, and treat them as committed."""
         manifest, found = self._manifest, self._hard_state
         self._index.drop_prefix(manifest.index, manifest.term)
         self._hard_state = HardState(found.term, found.vote, max(found.commit, manifest.index))
 
     @property
     def bytes_written(self) -> int:
-        """How much ``write`` has written since the log was opened."""
+        """The number of bytes that ``write`` has written since the log was opened."""
         return self._writer.bytes_written
 
     @property
     def unallocated_bytes(self) -> int:
-        """See ``LogWriter.unallocated_bytes``."""
+        """The disk space that the log would need to have two empty segments. Thread-safe."""
         return self._writer.unallocated_bytes
 
-    # --- loop: what the core reads -------------------------------------------------------------
+    # --- event loop: reads by the Raft core -------------------------------------------------------
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """Return the hard state found by ``open`` or last published, and the manifest's
-        configuration.
-        """
+        """Return the latest recovered or published hard state, and the manifest's configuration."""
         return self._hard_state, self._manifest.conf_state
 
     def first_index(self) -> int:
@@ -202,21 +204,21 @@ class RaftStorage:
         return self._index.start + 1
 
     def last_index(self) -> int:
-        """Return the last published index; ``first_index() - 1`` if there is none."""
+        """Return the last published index, or ``first_index() - 1`` if the log is empty."""
         return self._index.last
 
     def term(self, index: int) -> int:
         """Return the term at ``index`` in [first_index - 1, last_index], in constant time.
 
-        Raises Compacted or Unavailable outside.
+        Raises LogCompacted or EntryUnavailable outside that range.
         """
         return self._index.term(index)
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> Sequence[Entry]:
-        """Return entries in [lo, hi), at least one, then as many as fit ``max_bytes``.
+        """Return the entries in [lo, hi) that fit in ``max_bytes``, but at least one.
 
-        Old ones are read from disk, blocking, and checked. Raises Compacted, Unavailable,
-        CorruptFile, DiskFailed.
+        Entries that are not cached are read from disk and verified, which blocks. Raises
+        LogCompacted, EntryUnavailable, CorruptFile or DiskFailed.
         """
         if lo <= self._index.start:
             raise Compacted(f"index {lo}")
@@ -236,7 +238,7 @@ class RaftStorage:
         return found
 
     def tail_start(self, end: int, entries_max: int, bytes_max: int) -> int:
-        """Return the index behind which at most so many entries and bytes lie, up to ``end``."""
+        """Return the lowest index such that the entries after it, up to ``end``, fit both limits."""
         index, size = end, 0
         lowest = max(self._index.start, end - entries_max)
         while index > lowest:
@@ -246,23 +248,23 @@ class RaftStorage:
             index -= 1
         return index
 
-    # --- worker ----------------------------------------------------------------------------------
+    # --- worker thread ----------------------------------------------------------------------------
     def compact(self, manifest: Manifest) -> Compaction:
-        """Worker: remove the segments that hold nothing above ``manifest.index``.
+        """Remove the segments that have no entry after ``manifest.index``. Worker thread only.
 
-        Ordering: after ``manifest`` was stored. Raises DiskFailed.
+        ``manifest`` must already be stored. Raises DiskFailed.
         """
         return Compaction(manifest, *self._writer.drop_below(manifest.index))
 
     def install(self, manifest: Manifest) -> Installation:
-        """Worker: begin an empty log behind ``manifest``; term and vote stay. Durable on return.
+        """Durably start an empty log after ``manifest``, keeping term and vote. Worker thread only.
 
-        Ordering: after ``manifest`` was stored. Raises DiskFailed.
+        ``manifest`` must already be stored. Raises DiskFailed.
         """
         return Installation(manifest, self._writer.restart_at(manifest.index, manifest.term))
 
     def close(self) -> None:
-        """Worker: record the last commit index and close all files. Raises DiskFailed."""
+        """Store the last commit index and close all files. Worker thread only; raises DiskFailed."""
         try:
             self._writer.close()
         finally:
@@ -271,9 +273,9 @@ class RaftStorage:
                 segment.file.close()
             self._readers.clear()
 
-    # --- loop: making work visible -----------------------------------------------------------
+    # --- event loop: publishing the worker's results ----------------------------------------------
     def publish(self, result: WriteResult) -> None:
-        """Loop: make written entries readable; before the core is told that they are stable."""
+        """Make written entries readable. Call it before reporting them as stable to the Raft core."""
         if result.new_segment:
             self._readers[result.segment.header.sequence] = result.segment
         sequence = result.segment.header.sequence
@@ -284,21 +286,22 @@ class RaftStorage:
             self._hard_state = result.hard_state
 
     def publish_compact(self, compaction: Compaction) -> Callable[[], None]:
-        """Loop: forget what was compacted. Return what closes its files, for a worker.
+        """Drop compacted entries from the index, and return a function that closes their files.
 
-        They are removed already, so it is then that the system frees their blocks: on a busy disk
-        that takes tenths of a second.
+        Run that function on a worker thread. The files are already unlinked, so closing them frees
+        their blocks, which can take tenths of a second on a busy disk.
         """
         manifest = compaction.manifest
         self._index.drop_prefix(manifest.index, manifest.term)
         self._recent.drop_prefix(manifest.index)
         self._manifest = manifest
-        if compaction.reusable is not None:  # only now is it certain that no entry is read from it
+        # Only now is it certain that no entry is read from that file.
+        if compaction.reusable is not None:
             self._spares.reuse(compaction.reusable)
         return partial(_close, [self._readers.pop(sequence) for sequence in compaction.dropped])
 
     def publish_install(self, installation: Installation) -> Callable[[], None]:
-        """Loop: show the fresh log. Return what closes the old one's files, for a worker."""
+        """Switch to the new log, and return a function that closes the old files on a worker."""
         manifest, result = installation.manifest, installation.result
         old = list(self._readers.values())
         self._readers.clear()
@@ -330,9 +333,9 @@ def _close(segments: Iterable[Segment]) -> None:
 
 
 def _continues(directory: str, found: Recovered, manifest: Manifest) -> bool:
-    """Tell whether the log found goes on from ``manifest``, or is older and to be begun anew.
+    """Return True if the recovered log continues from ``manifest``, False if it must be restarted.
 
-    Raises CorruptFile when what was committed contradicts the manifest or is not all there.
+    Raises CorruptFile if committed entries are missing or contradict the manifest.
     """
     index, commit = found.index, found.hard_state.commit
     if commit > index.last:

@@ -1,11 +1,11 @@
-"""Reading the log back: what a crash may leave is repaired, anything else is refused.
+"""Recovery of the Raft log at startup. It repairs what a crash can leave and refuses other damage.
 
-Only the last batch of the newest segment can be torn, because every batch is synced before the
-next one is written; so finding any later batch proves that a damaged one was durable.
+Every batch is synced before the next one is written, so only the last batch of the newest segment
+can be torn. A later batch therefore proves that a damaged batch had been durable.
 
-For the same reason only that batch and the space behind it can differ between the page cache and
-the disk, which happens when the previous process was killed or its last sync failed. Recovery
-writes them again, because after a failed sync Linux considers the pages clean.
+For the same reason, only the last batch and the space after it can differ between the page cache
+and the disk. That happens if the previous process was killed or its last sync failed. Recovery
+rewrites that range, because Linux marks the pages clean after a failed sync.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from dqlite_py.seams import Disk, DiskFile
 
 _SEGMENT_SUFFIX: Final = ".seg"
 SPARE_PREFIX: Final = "spare-"
-SPARE_SUFFIX: Final = ".tmp"  # of a segment made ready ahead of its use
+SPARE_SUFFIX: Final = ".tmp"  # of a preallocated segment that is not in use yet
 _MAGIC_BYTES: Final = BATCH_MAGIC.to_bytes(4, "little")
 _BATCH_HEADER_BYTES: Final = 24
 _WRITE_BYTES: Final = 64 << 10
@@ -41,7 +41,7 @@ _WRITE_BYTES: Final = 64 << 10
 
 @dataclass(slots=True)
 class Segment:
-    """An open segment; ``max_index`` is the highest entry ever written into it."""
+    """An open log segment file. ``max_index`` is the highest entry index ever written to it."""
 
     header: SegmentHeader
     path: str
@@ -51,14 +51,15 @@ class Segment:
 
 @dataclass(slots=True)
 class Recovered:
-    """The log as found; ``end`` is where the next batch goes in the last segment."""
+    """The log as read at startup. The next batch goes to ``end_offset`` in the last segment."""
 
     segments: list[Segment]
     index: LogIndex
     hard_state: HardState
     end: int
     torn_bytes: int
-    spare_path: str | None = None  # a spare of the previous process, with any content
+    # A spare segment left by the previous process; its content is arbitrary.
+    spare_path: str | None = None
 
 
 def segment_path(directory: str, sequence: int) -> str:
@@ -67,12 +68,14 @@ def segment_path(directory: str, sequence: int) -> str:
 
 
 def recover(disk: Disk, directory: str) -> Recovered | None:
-    """Read the log in ``directory``; ``None`` if it holds no segment.
+    """Read the log in ``directory``; return ``None`` if there is no segment.
 
-    Erases a torn tail and removes unfinished files, except for the reserve and the largest spare:
-    on a full disk their space might not come back. Everything that was read is durable on return.
-    Raises CorruptFile when something durable is damaged or missing (nothing is changed then),
-    NewerFormat, OSError.
+    A torn tail is erased and unfinished files are removed. The reserve and the largest spare are
+    kept, because on a full disk their space might not be available again. Everything that was read
+    is durable on return.
+
+    Raises CorruptFile, without changing any file, if durable data is damaged or missing. Also
+    raises NewerFormat and OSError.
     """
     names = disk.listdir(directory)
     headers = [_read_header(disk, directory, name) for name in names if _is_segment(name)]
@@ -81,7 +84,8 @@ def recover(disk: Disk, directory: str) -> Recovered | None:
     _require_contiguous(directory, live)
     found = _scan(disk, directory, live) if live else None
     if start:
-        disk.sync_dir(directory)  # the segment that voids the others must outlast their removal
+        # The restarting segment must be durable before older ones are removed.
+        disk.sync_dir(directory)
     unfinished = [
         f"{directory}/{name}"
         for name in names
@@ -147,7 +151,7 @@ def _scan(disk: Disk, directory: str, headers: list[SegmentHeader]) -> Recovered
 
 
 def _scan_segment(state: Recovered, segment: Segment, following: SegmentHeader | None) -> None:
-    """Take in every batch of ``segment``; only the newest may end in a torn one."""
+    """Add all batches of ``segment`` to ``state``. Only the newest segment may have a torn tail."""
     path, header = segment.path, segment.header
     data = segment.file.pread(header.length, 0)
     last_batch, at, newest = _read_batches(state, segment, data)
@@ -168,11 +172,11 @@ def _scan_segment(state: Recovered, segment: Segment, following: SegmentHeader |
 
 
 def _rewrite_tail(segment: Segment, data: bytes, start: int, end: int) -> None:
-    """Write the last batch, ``data[start:end]``, again, zero the rest of the segment, and sync.
+    """Rewrite the last batch, ``data[start:end]``, zero the rest of the segment, and sync.
 
-    The batch gets the bytes that it has, so a crash in here cannot damage it, and the file does not
-    grow. The zeros cover more than a visible torn tail, because an earlier recovery may have erased
-    one in the page cache only.
+    The batch is overwritten with the same bytes, so a crash during this call cannot damage it, and
+    the file does not grow. The zeros cover more than a visible torn tail, because an earlier
+    recovery may have erased one only in the page cache.
     """
     length = segment.header.length
     for at in range(start, length, _WRITE_BYTES):
@@ -182,7 +186,10 @@ def _rewrite_tail(segment: Segment, data: bytes, start: int, end: int) -> None:
 
 
 def _read_batches(state: Recovered, segment: Segment, data: bytes) -> tuple[int, int, int]:
-    """Take in valid batches; return the last one's start and end, and the last entry's index."""
+    """Index the valid batches of a segment.
+
+    Returns the start and end offsets of the last valid batch, and the index of the last entry.
+    """
     seed = seed_of(segment.header.sequence)
     start = at = DATA_START
     newest = state.index.last
@@ -204,11 +211,11 @@ def _read_batches(state: Recovered, segment: Segment, data: bytes) -> tuple[int,
 
 
 def judge_tail(path: str, data: bytes, seed: int, at: int, used: int) -> None:
-    """Return if the bytes in [at, used) are what a crash leaves of one batch, else raise.
+    """Raise an error unless the bytes in [at, used) look like one batch torn by a crash.
 
-    A crash leaves some sectors of the batch unwritten, that is zero, and a batch once whole has no
-    such sector. Raises CorruptFile if the damage lies below the recorded watermark or the batch is
-    whole, DamagedTail if neither can be told.
+    A crash leaves some sectors of the batch unwritten, so they are zero. A completely written batch
+    has no zero sector. Raises CorruptFile if the damage is below the recorded watermark or the
+    batch was completely written, and DamagedTail if that cannot be determined.
     """
     later = _find_batch(data, seed, at + 8, used)
     if later:
@@ -230,7 +237,7 @@ def _sector_end(offset: int) -> int:
 
 
 def _has_unwritten_sector(data: bytes, start: int, end: int) -> bool:
-    """Tell whether the part of some sector that lies in [start, end) is all zero."""
+    """Return whether any sector has only zeros within the range [start, end)."""
     while start < end:
         stop = min(_sector_end(start), end)
         if not any(data[start:stop]):

@@ -1,12 +1,12 @@
-"""Disk space that a member holds for the time when its file system is full.
+"""Disk space that a member sets aside, so that it keeps working when the file system is full.
 
-The ballast is one preallocated file. A write that fails for lack of space shortens it by a small
-step and is repeated at once, so a program that takes all free space gets little of it. Slots are
-small preallocated files. When the ballast is gone, a slot is renamed and overwritten in place to
-become a state file, which needs no free space at all.
+The ballast is one preallocated file. When a write fails for lack of space, the ballast is shortened
+by a small step and the write is retried immediately, so another program that takes all free space
+gets little of it. Slots are small preallocated files. When the ballast is used up, a slot is
+renamed and overwritten in place to become a state file, which needs no free space at all.
 
-All of these files are in the log's directory and end in ``.tmp``. They hold no data, and versions
-that do not know them delete them at the start.
+All of these files are in the log directory and end in ``.tmp``. They contain no data, and older
+versions delete them at startup.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ from dqlite_py.seams import Disk, DiskFile
 
 T = TypeVar("T")
 
-RESERVE_PREFIX: Final = "reserve"  # of the names of all its files
+RESERVE_PREFIX: Final = "reserve"  # of all file names of the reserve
 _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
-_STEPS: Final = 128  # in which the ballast is released
+_STEPS: Final = 128  # the ballast is released in this many steps
 _SHARE: Final = 8  # the ballast takes no more than one eighth of a small disk
 _SLOTS: Final = 32
 _SLOT_BYTES_MAX: Final = 32 << 10  # enough for the manifest of 500 databases
 
 
 class Reserve:
-    """The ballast and the slots of one member. All methods block.
+    """Disk space set aside for a full disk: a ballast file and small slot files.
 
-    Any thread may use the reserve; only one at a time may call ``refill``.
+    All methods block. Any thread may use the reserve, but only one at a time may call ``refill``.
     """
 
     def __init__(self, disk: Disk, directory: str, ballast_bytes: int) -> None:
-        """Touch no file before ``refill``. With ``ballast_bytes`` of 0 nothing is reserved."""
+        """No file is created before ``refill``. If ``ballast_bytes`` is 0, nothing is reserved."""
         self._disk = disk
         self._directory = directory
         self._ballast = f"{directory}/{RESERVE_PREFIX}.tmp"
@@ -50,10 +50,10 @@ class Reserve:
         self.disk: Disk = _ReservingDisk(disk, self) if ballast_bytes else disk
 
     def refill(self) -> None:
-        """Allocate whatever is missing, as far as there is space. Raises DiskFull, DiskFailed."""
+        """Allocate the missing parts of the reserve as space permits. Raises DiskFull, DiskFailed."""
         if self.is_whole:
             return
-        self.is_whole = True  # first, so that a concurrent release is not forgotten
+        self.is_whole = True  # set first, so that a concurrent release is not lost
         try:
             self._refill_slots()
             self._refill_ballast()
@@ -62,10 +62,10 @@ class Reserve:
             raise disk_failure(self._ballast, error) from error
 
     def _refill_slots(self) -> None:
-        # A slot gets its name last: another thread may turn it into a state file at any time.
+        # A slot is renamed into place last, because another thread may take it at any time.
         new = f"{self._directory}/{RESERVE_PREFIX}-new.tmp"
         for slot in self._slots:
-            if self._size_bytes(slot) < self.slot_bytes:  # a power cut may have emptied it
+            if self._size_bytes(slot) < self.slot_bytes:  # a power failure may have emptied it
                 self.disk.allocate(new, self.slot_bytes)
                 self._disk.rename(new, slot)
 
@@ -81,7 +81,7 @@ class Reserve:
             raise
 
     def held_bytes(self) -> int:
-        """Return the size of the ballast. Raises OSError."""
+        """Return the current size of the ballast file. Raises OSError."""
         return self._size_bytes(self._ballast) if self._ballast_bytes else 0
 
     def _size_bytes(self, path: str) -> int:
@@ -92,7 +92,7 @@ class Reserve:
             return 0
 
     def release(self) -> bool:
-        """Give one step of the ballast to the file system; return False if that is impossible."""
+        """Shrink the ballast by one step to free disk space. Return False if that is impossible."""
         try:
             held_bytes = self.held_bytes()
             if held_bytes:
@@ -100,11 +100,11 @@ class Reserve:
                 with closing(self._disk.open(self._ballast)) as file:
                     file.truncate(max(0, held_bytes - max(1, self._ballast_bytes // _STEPS)))
         except OSError:
-            return False  # the caller reports the error that made it ask
+            return False  # the caller reports its original error
         return held_bytes > 0
 
     def retrying(self, operation: Callable[[], T]) -> T:
-        """Run an idempotent ``operation``, and release ballast for as long as it lacks space."""
+        """Run an idempotent ``operation``; while it lacks space, release ballast and retry it."""
         while True:
             try:
                 return operation()
@@ -113,9 +113,9 @@ class Reserve:
                     raise
 
     def move_slot_to(self, path: str) -> bool:
-        """Put a slot in the place of ``path``; return False if none is left. Raises OSError.
+        """Rename a preallocated slot to ``path``. Return False if no slot is left. Raises OSError.
 
-        Both directories are synced, so that no crash leaves a state file that is also a slot.
+        Both directories are synced, so that a crash cannot leave a state file that is also a slot.
         """
         for slot in self._slots:
             if self._size_bytes(slot) < self.slot_bytes:
@@ -193,7 +193,7 @@ class _ReservingFile:
     """A ``DiskFile`` whose writes use the reserve when there is no free space."""
 
     def __init__(self, disk: Disk, reserve: Reserve, file: DiskFile, new_path: str) -> None:
-        """``new_path`` names a file that was just created, so that a slot may replace it."""
+        """``new_path`` is set for a file that was just created, which a slot may replace."""
         self._disk = disk
         self._reserve = reserve
         self._file = file

@@ -1,6 +1,6 @@
-"""The byte format of one log segment, and an index of where each entry lies. No I/O.
+"""The byte format of a log segment, and the in-memory index of entry locations. No I/O.
 
-``journal/DESIGN.md`` has the byte tables and the reasons.
+``journal/DESIGN.md`` has the layout tables and the reasons for the format.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from dqlite_py.raft import Compacted, Entry, EntryKind, HardState, Unavailable
 from dqlite_py.records import dataclass
 
 VERSION: Final = 1
-SECTOR_BYTES: Final = 512  # what a disk writes whole or not at all
-DATA_START: Final = SECTOR_BYTES  # batches begin behind the header's own sector
+SECTOR_BYTES: Final = 512  # the unit that a disk writes atomically
+DATA_START: Final = SECTOR_BYTES  # the header has the first sector to itself
 
 _MAGIC: Final = b"DQPYLOG\n"
 _HEADER: Final = struct.Struct("<8sIIQQQQQ")
@@ -39,9 +39,9 @@ _ENTRY: Final = 1
 _HARD_STATE: Final = 2
 _STUFFED: Final = 1  # record flag
 
-# A sector of zeros means "never written", so no written sector may be all zeros. Data with a run
-# this long is stored with a 1 after each RUN bytes; then every sector holds at least two bytes
-# that are not zero, and one damaged byte can not make it look unwritten.
+# A sector of zeros means "never written", so no written sector may be all zeros. Data with a run of
+# this many zeros is byte-stuffed: a 1 is inserted after every _RUN_BYTES bytes. Every sector then
+# has at least two nonzero bytes, so one damaged byte cannot make it look unwritten.
 _RUN_BYTES: Final = 255
 _ZERO_RUN: Final = bytes(_RUN_BYTES)
 _PADDING: Final = (b"", bytes(7), bytes(6), bytes(5), bytes(4), bytes(3), bytes(2), bytes(1))
@@ -49,11 +49,12 @@ _PADDING: Final = (b"", bytes(7), bytes(6), bytes(5), bytes(4), bytes(3), bytes(
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """What a segment says about itself and its predecessor.
+    """The header of a log segment, which also links it to the previous segment.
 
-    ``first_index`` is the index after the last entry when the segment was begun, ``previous_term``
-    the term of the entry before that. ``previous_end`` is the durable length of the segment with
-    the preceding ``sequence``. With ``restarts`` all earlier segments are void (snapshot install).
+    ``first_index`` is the next log index at the time the segment was started, and ``previous_term``
+    is the term of the entry before it. ``previous_end`` is the durable length of the previous
+    segment. ``restarts_log`` marks all earlier segments as obsolete, after a snapshot was
+    installed.
     """
 
     sequence: int
@@ -64,7 +65,7 @@ class SegmentHeader:
     restarts: bool = False
 
     def encode(self) -> bytes:
-        """Return the header's sector."""
+        """Return the encoded header, padded to one sector."""
         flags = _RESTARTS if self.restarts else 0
         body = _HEADER.pack(
             _MAGIC,
@@ -80,7 +81,7 @@ class SegmentHeader:
 
 
 def decode_header(path: str, data: bytes) -> SegmentHeader:
-    """Read the first sector of ``path``; raise ``CorruptFile`` or ``NewerFormat``."""
+    """Decode a segment header from the first sector of a file. Raises CorruptFile, NewerFormat."""
     if len(data) < DATA_START:
         raise CorruptFile(path=path, detail="the file is too short for its header")
     body = data[: _HEADER.size]
@@ -98,17 +99,17 @@ def decode_header(path: str, data: bytes) -> SegmentHeader:
 
 
 def seed_of(sequence: int) -> int:
-    """Return the checksum seed of a segment; a position's seed is this XOR its offset.
+    """Return the CRC seed of a segment. Each record's seed is this value XOR the record's offset.
 
-    CRC-32 maps different seeds to different results for the same bytes, so a record copied from
-    another place or another segment never validates.
+    CRC-32 gives different results for the same bytes with different seeds, so a record that was
+    copied from another offset or segment never validates.
     """
     return crc32(sequence.to_bytes(8, "little"))
 
 
 @dataclass(slots=True)
 class Placement:
-    """Where one entry lies: ``stored_bytes`` of data behind the record header at ``offset``."""
+    """The location of an entry in a segment: the offset of its record and the length of its data."""
 
     index: int
     term: int
@@ -119,9 +120,10 @@ class Placement:
 def encode_batch(
     seed: int, offset: int, hard_state: HardState | None, entries: Sequence[Entry]
 ) -> tuple[bytes, list[Placement]]:
-    """Lay out one batch for ``offset`` (a multiple of eight) of the segment with ``seed``.
+    """Encode a batch that will be written at ``offset`` in the segment with ``seed``.
 
-    Returns its bytes, a multiple of eight, and where each entry will lie.
+    Returns the bytes and the location of each entry. Both ``offset`` and the length of the bytes
+    are multiples of eight.
     """
     parts = [b""]
     at = offset + _BATCH.size
@@ -172,14 +174,14 @@ def _unstuff(data: bytes) -> bytes:
 
 
 def batch_bytes_at_most(entries: Sequence[Entry]) -> int:
-    """Return an upper bound of what a batch of a hard state and ``entries`` occupies."""
+    """Return an upper bound for the encoded size of a batch with a hard state and ``entries``."""
     stored = sum(len(entry.data) + len(entry.data) // _RUN_BYTES for entry in entries)
     records = (len(entries) + 1) * (RECORD_HEADER_BYTES + 8)
     return stored + records + BATCH_OVERHEAD_BYTES + _VOTE.size
 
 
 def batch_length_at(data: bytes, seed: int, offset: int) -> int:
-    """Return the whole length of the batch whose header lies at ``offset``, or 0 if none does."""
+    """Return the length of the batch at ``offset``, or 0 if there is no valid batch header."""
     if offset + BATCH_OVERHEAD_BYTES > len(data):
         return 0
     magic, checksum, body_bytes, count, durable = _BATCH.unpack_from(data, offset)
@@ -193,7 +195,7 @@ def batch_length_at(data: bytes, seed: int, offset: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """The records of one valid batch, in the order written."""
+    """The hard state and entry locations of one valid batch, and the offset at which it ends."""
 
     hard_state: HardState | None
     placements: list[Placement]
@@ -201,7 +203,7 @@ class Batch:
 
 
 def decode_batch(data: bytes, seed: int, offset: int) -> Batch | None:
-    """Check every byte of the batch at ``offset``; ``None`` if anything is wrong."""
+    """Verify and decode the batch at ``offset``. Return ``None`` if any byte is wrong."""
     total = batch_length_at(data, seed, offset)
     if total == 0:
         return None
@@ -247,9 +249,9 @@ def _checked_record(data: bytes, seed: int, at: int, limit: int) -> bytes | None
 
 
 def decode_entry(data: bytes, start: int, seed: int, placement: Placement) -> Entry | None:
-    """Return the entry of ``placement`` from ``data``, which begins at file offset ``start``.
+    """Decode the entry at ``placement`` from ``data``, which was read from file offset ``start``.
 
-    ``None`` if it is not the record that was written there.
+    Returns ``None`` if the record is damaged or is not the expected entry.
     """
     at = placement.offset - start
     stored = _checked_record_at(data, at, seed ^ placement.offset)
@@ -271,7 +273,10 @@ def _checked_record_at(data: bytes, at: int, seed: int) -> bytes | None:
 
 
 class LogIndex:
-    """Positions of the entries ``start + 1 .. last``; 24 bytes each, found in constant time."""
+    """An in-memory index of the terms and file locations of the entries ``start + 1 .. last``.
+
+    It uses 24 bytes per entry, and lookups take constant time.
+    """
 
     def __init__(self, start: int, start_term: int) -> None:
         self.start = start
@@ -283,7 +288,7 @@ class LogIndex:
 
     @property
     def last(self) -> int:
-        """The last index present; ``start`` if there is none."""
+        """The index of the last entry, or ``start`` if the log is empty."""
         return self.start + len(self._terms)
 
     @property
@@ -292,7 +297,7 @@ class LogIndex:
         return self._terms[-1] if self._terms else self.start_term
 
     def term(self, index: int) -> int:
-        """Return the term at ``index``; raises Compacted or Unavailable."""
+        """Return the term of the entry at ``index``. Raises LogCompacted or EntryUnavailable."""
         slot = index - self.start - 1
         if slot >= len(self._terms):
             raise Unavailable(f"index {index}")
@@ -303,10 +308,10 @@ class LogIndex:
         raise Compacted(f"index {index}")
 
     def place(self, sequence: int, placement: Placement) -> None:
-        """Append an entry, dropping what stood at its index and after it.
+        """Add an entry of segment ``sequence``, replacing all entries from its index on.
 
-        Of an entry at or below ``start`` only that is kept, and the term at ``start``. The index
-        must not leave a gap.
+        An entry at or before ``start`` is not added, but it still removes all later entries, and
+        one at ``start`` sets ``start_term``. The entry must not leave a gap.
         """
         slot = placement.index - self.start - 1
         if slot < 0:
@@ -327,17 +332,17 @@ class LogIndex:
             del column[slot:]
 
     def locate(self, index: int) -> tuple[int, Placement]:
-        """Return the segment's sequence and the placement of an entry that is present."""
+        """Return the segment sequence number and the location of the entry at ``index``."""
         slot = index - self.start - 1
         placement = Placement(index, self._terms[slot], self._offsets[slot], self._lengths[slot])
         return self._segments[slot], placement
 
     def stored_bytes(self, index: int) -> int:
-        """Return how long the stored data of a present entry are."""
+        """Return the length on disk of the data of the entry at ``index``."""
         return self._lengths[index - self.start - 1]
 
     def drop_prefix(self, index: int, term: int) -> None:
-        """Forget entries up to and including ``index``, whose term is ``term``."""
+        """Remove the entries up to and including ``index``, whose term is ``term``."""
         count = index - self.start
         for column in (self._terms, self._segments, self._offsets, self._lengths):
             del column[:count]

@@ -1,7 +1,7 @@
-"""Spare segments: files that are zeroed and durable before the log needs them.
+"""Spare segments: files that are zeroed and synced before the log needs them.
 
-An append to a spare needs no free space. On a full disk the log therefore continues in the spare
-that it has, and after that in segments that compaction has dropped, which are zeroed in place.
+Appending to a spare needs no free space. On a full disk the log therefore continues in the existing
+spare, and then in segments that compaction has dropped, which are zeroed in place.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from dqlite_py.journal.segment import SECTOR_BYTES
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk, DiskFile
 
-ZEROS_BYTES: Final = 64 << 10  # written at once: the thread's heap keeps them
+ZEROS_BYTES: Final = 64 << 10  # per write; the thread's heap retains a buffer of this size
 
 
 @dataclass(frozen=True, slots=True)
 class Spare:
-    """A file that becomes a segment by being written and renamed; ``length`` bytes are zeroed."""
+    """A preallocated file that will become a log segment. Its first ``length`` bytes are zeroed."""
 
     path: str
     file: DiskFile
@@ -30,11 +30,11 @@ class Spare:
 
 
 class SparePool:
-    """Keeps one spare segment ready.
+    """Keeps one spare log segment ready, so that the writer does not wait for zeroing.
 
-    ``prepare`` may run on a thread of its own, at most one at a time, while another calls
-    ``take``. The ready spare is one reference, set by one side when it is empty and emptied by the
-    other when it is set. Only ``take`` uses the reserve.
+    One thread at a time may run ``prepare`` while another calls ``take``. No lock is needed:
+    ``prepare`` sets the ready spare only when there is none, and ``take`` clears it only when there
+    is one. Only ``take`` uses the disk reserve.
     """
 
     def __init__(
@@ -47,34 +47,35 @@ class SparePool:
         self._step_bytes = step_bytes
         self._ready: Spare | None = None
         self._growing: Spare | None = None
-        self._reusable: deque[str] = deque()  # files that are to become spares; two at most
-        self._counts = {"now": 0, "ahead": 0, "used": 0}  # each belongs to one thread
+        # Dropped segments that will become spares; at most two.
+        self._reusable: deque[str] = deque()
+        self._counts = {"now": 0, "ahead": 0, "used": 0}  # each counter is used by one thread only
         self._closed = False
-        self._lacks_space = False  # since the last spare of full length was made
+        self._lacks_space = False  # the disk was full since the last full-length spare was created
 
     def has_spare(self) -> bool:
-        """Tell, on any thread, whether there is nothing to prepare."""
+        """Return whether a spare segment is ready. Thread-safe."""
         return self._ready is not None
 
     @property
     def allocated_bytes(self) -> int:
-        """The length of the spare, ready or not; callable from any thread."""
+        """The current length of the spare segment, even if it is not ready yet. Thread-safe."""
         spare = self._ready or self._growing
         return 0 if spare is None else spare.length
 
     def path_for_reuse(self) -> str | None:
-        """Return a new name for a dropped segment if its blocks are needed, else None."""
+        """Return a path under which to keep a dropped segment if the disk is full, else None."""
         return self._new_path("used") if self._lacks_space and not self._reusable else None
 
     def reuse(self, path: str) -> None:
-        """Make a later spare from a file that no one reads, and whose name is durable."""
+        """Queue a file to become a spare. It must have no readers, and its name must be durable."""
         self._reusable.append(path)
 
     def prepare(self) -> bool:
-        """Do one step of zeroing; return whether another is needed.
+        """Zero the next part of the spare segment, and return whether another call is needed.
 
-        A step writes and syncs ``step_bytes``. Raises DiskFailed. After DiskFull, the part that was
-        zeroed is a ready spare, and the call may be repeated.
+        Each call writes and syncs ``step_bytes``. Raises DiskFailed. After DiskFull, the part that
+        was already zeroed becomes a shorter spare, and the call may be retried.
         """
         if self._ready is not None or self._closed:
             return False
@@ -82,7 +83,8 @@ class SparePool:
         try:
             grown = self._growing = self._growing or self._begin()
             path = grown.path
-            held_bytes = grown.file.size() - grown.length  # these need no space, so they come first
+            # Blocks that the file already has need no space, so zero them first.
+            held_bytes = grown.file.size() - grown.length
             step_bytes = min(self._step_bytes, held_bytes or self._step_bytes)
             grown = _extended(grown, min(step_bytes, self._segment_bytes - grown.length))
         except OSError as error:
@@ -95,7 +97,8 @@ class SparePool:
             self._growing = grown
             return True
         self._growing = None
-        self._lacks_space = self._lacks_space and held_bytes > 0  # a reused file proves nothing
+        # Reusing a file does not show that there is free space.
+        self._lacks_space = self._lacks_space and held_bytes > 0
         self._ready = grown
         return False
 
@@ -117,7 +120,7 @@ class SparePool:
             return
         length = grown.length - grown.length % SECTOR_BYTES
         if length >= self._step_bytes:
-            with suppress(OSError):  # then it is discarded like a shorter one
+            with suppress(OSError):  # on failure it is discarded, like one that is too short
                 grown.file.truncate(length)
                 grown.file.fdatasync()
                 self._ready = Spare(grown.path, grown.file, length)
@@ -125,8 +128,10 @@ class SparePool:
         self._discard(grown)
 
     def take(self, needed_bytes: int, otherwise_bytes: int) -> Spare:
-        """Return a spare of at least ``needed_bytes``, making one of at least ``otherwise_bytes``
-        on the spot if none is ready. Raises DiskFailed; after DiskFull the call may be repeated.
+        """Return a spare segment of at least ``needed_bytes``.
+
+        If no such spare is ready, one of at least ``fallback_bytes`` is created now. Raises
+        DiskFailed. After DiskFull the call may be retried.
         """
         spare = self._ready
         if spare is not None and spare.length >= needed_bytes:
@@ -135,7 +140,8 @@ class SparePool:
         path, spare = self._directory, None
         length = max(needed_bytes, otherwise_bytes)
         try:
-            if self._lacks_space and self._available_bytes() < length:  # spare the ballast
+            # Do not use up the ballast in vain.
+            if self._lacks_space and self._available_bytes() < length:
                 raise DiskFull(path=path, detail=f"no space for a log segment of {length} bytes")
             path = self._new_path("now")
             spare = Spare(path, self._reserve.disk.open(path, create=True), 0)
@@ -152,16 +158,17 @@ class SparePool:
         return self._disk.free_bytes(self._directory) + self._reserve.held_bytes()
 
     def _discard(self, spare: Spare) -> None:
-        """Give back the space of a spare that cannot be used."""
+        """Delete a spare that cannot be used, to free its space."""
         spare.file.close()
         with suppress(OSError):  # it holds no data, and the next start removes it
             self._disk.unlink(spare.path)
 
     def close(self) -> None:
-        """Let go of the files held; the next start reuses or removes them.
+        """Close the ready spare. The next start reuses or removes the files.
 
-        One that is just growing is not closed under the thread that writes to it: its descriptor
-        might by then belong to another file. It closes when the last reference goes.
+        A spare that is being zeroed is not closed here: another thread is writing to it, and its
+        descriptor could be reused for another file. It is closed when its last reference is
+        dropped.
         """
         self._closed = True
         if self._ready is not None:
@@ -169,7 +176,7 @@ class SparePool:
         self._ready = self._growing = None
 
     def _new_path(self, kind: str) -> str:
-        """Return a name that no file has, not even one that an earlier process left."""
+        """Return an unused path for a spare, avoiding files that an earlier process left."""
         while True:
             self._counts[kind] += 1
             path = f"{self._directory}/{SPARE_PREFIX}{kind}-{self._counts[kind]}{SPARE_SUFFIX}"

@@ -1,15 +1,16 @@
-"""The checksums of one database file's pages, in a file beside it, and in a copy of that.
+"""The persistent page checksums of one database, stored in two identical files next to it.
 
-It tells which state of the database it is about, so that one which another version of this program
-has left behind is known for what it is. It is never needed: what is absent or out of date is built
-anew from the database. But a page that changes before that would be taken for sound, so damage of
-one of the two files costs nothing: the other one has the same bytes.
+The file records which state of the database it describes, so a stale file left by another version
+of this program is recognized. Missing or stale checksums are recomputed from the database. But a
+page that is damaged before that would be accepted as valid, so there are two copies, and damage to
+one of them loses nothing.
 
-``magic 4s, version u32``, then batches, each appended by one checkpoint: ``magic u32, body length
-u32, base index u64, last entry with frames u64, pages in the file u32, crc32 u32 of all the rest,
-seeded with the batch's offset``; the body has runs of pages: ``first page u32, count u32``, and so
-many sums of 4 bytes. A run from page 0 on is so many bytes instead: the note of that last entry,
-which the log may not have any more. Integers are little-endian.
+Format (little-endian): ``magic 4s, version u32``, followed by one batch for each checkpoint. A
+batch is ``magic u32, body length u32, base index u64, last entry with frames u64, pages in the file
+u32, crc32 u32`` and a body. The CRC covers the rest of the batch and is seeded with the batch's
+offset. The body consists of runs: ``first page u32, count u32`` and ``count`` checksums of 4 bytes.
+A run with first page 0 has ``count`` bytes instead: the entry metadata of the last entry with
+frames, which may have been compacted out of the log.
 """
 
 from __future__ import annotations
@@ -24,32 +25,33 @@ from dqlite_py.errors import disk_failure
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.seams import Disk, replace_file
 
-FORMAT: Final = 2  # of a data directory that has these files; the rest is as in format 1
+FORMAT: Final = 2  # the format of a data directory with these files; otherwise the same as format 1
 _HEAD: Final = struct.Struct("<4sI")
 _MAGIC: Final = b"DQPS"
 _BATCH: Final = struct.Struct("<IIQQI")
 _BATCH_MAGIC: Final = 0x53425144
 _CRC: Final = struct.Struct("<I")
 _RUN: Final = struct.Struct("<II")
-_SLACK_BYTES: Final = 64 << 10  # of outdated sums, before the file is written anew
+_SLACK_BYTES: Final = 64 << 10  # outdated checksums that are tolerated before the file is rewritten
 
 
 class SumsFile:
-    """Belongs to the thread that checkpoints the database."""
+    """Loads and stores the page checksums of one database. Used only by its checkpoint thread."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         self._disk = disk
         self._paths = path, f"{path}-copy"
-        self.note = b""  # of the base's last entry, as ``load`` has found it
-        self.damage = ""  # what ``load`` has done about it; a crash is none
-        self._end = 0  # where the next batch goes; 0: the files have to be written anew
+        self.note = b""  # of the base's last entry, as read by ``load``
+        self.damage = ""  # how ``load`` handled damage; empty if there was none, or only a crash
+        self._end = 0  # offset of the next batch; 0 if the files must be rewritten
 
     def load(self, base: BaseIndex) -> array[int] | None:
-        """Return the sums of a database whose file is of ``base`` or newer; None if there are none.
+        """Return the checksums for a database file at ``base``, or None if they are missing or
+        stale.
 
-        A checkpoint stores them before the base, so they may be ahead of it. What has changed since
-        the base is in the log, and is not read from the file before it is written again. Raises
-        DiskFailed.
+        A checkpoint stores the checksums before the base index, so they may be newer than ``base``.
+        That is safe: pages changed since the base are in the log, and are not read from the file
+        until they have been written again. Raises DiskFailed.
         """
         files = [self._read(path) for path in self._paths]
         if files == [None, None]:
@@ -61,8 +63,10 @@ class SumsFile:
             other = _content(copy, base)
             if other.sums is not None and (content.sums is None or other.end > content.end):
                 content, whole = other, copy[: other.end]
-                self.damage = "taken from their copy"  # a crash leaves that behind, never ahead
-            elif content.sums is None and other.end < len(copy):  # a crash tears one of the two
+                # After a crash the copy is older, never newer.
+                self.damage = "taken from their copy"
+            # A crash can tear only one of the two files.
+            elif content.sums is None and other.end < len(copy):
                 self.damage = "made anew from the pages as they are"
         self.note = content.note
         if content.sums is not None:
@@ -83,10 +87,10 @@ class SumsFile:
             raise disk_failure(path, error) from error
 
     def _mend(self, whole: bytes, synced_end: int, *found: bytes) -> None:
-        """Make ``whole`` the durable content of both files, so that either can replace the other.
+        """Durably write ``valid`` to both files, so that either can replace the other.
 
-        Batches behind ``synced_end`` are written again in place: after a failed sync they exist
-        only in the page cache, and every batch appended behind them would be lost with them.
+        Batches after ``synced_end`` are rewritten in place. After a failed sync they exist only in
+        the page cache, and every batch appended after them would be lost with them.
         """
         try:
             for path, data in zip(self._paths, found, strict=True):
@@ -95,18 +99,18 @@ class SumsFile:
                 elif synced_end < len(whole):
                     self._append(path, whole[synced_end:], synced_end)
         except OSError:
-            return  # a full disk keeps no server from starting; the next checkpoint writes them
+            return  # a full disk must not prevent a start; the next checkpoint writes the files
         self._end = len(whole)
 
     def store(self, base: BaseIndex, sums: array[int], changed: Iterable[int]) -> None:
-        """Make durable what the pages of a file at ``base`` sum up to, ``changed`` ones since last.
+        """Durably store the checksums of a database file at ``base``.
 
-        Ordering: after the database file's own fsync, before the base is recorded. Raises
-        DiskFailed.
+        ``changed`` lists the pages that changed since the last call. Call this after the database
+        file is synced and before the base index is stored. Raises DiskFailed.
         """
         whole_bytes = len(sums) * sums.itemsize
         note = _RUN.pack(0, len(base.note)) + base.note if base.note else b""
-        end, self._end = self._end, 0  # whatever fails leaves files that are to be written anew
+        end, self._end = self._end, 0  # after any failure the files must be rewritten
         if end and end <= 2 * whole_bytes + _SLACK_BYTES:
             runs = b"".join(_runs(sums, sorted(changed)))
             batch = _batch(end, base, len(sums), note + runs)
@@ -133,26 +137,27 @@ class SumsFile:
             file.close()
 
     def remove(self) -> None:
-        """Delete what there is; durable once the directory is."""
+        """Delete both files. The deletion is durable only after the directory is synced."""
         for path in self._paths:
             if self._disk.exists(path):
                 self._disk.unlink(path)
 
 
 class _Content(NamedTuple):
-    """The valid batches of one file."""
+    """The parsed valid batches of one checksum file."""
 
-    sums: array[int] | None  # None unless they are of the base or newer
+    sums: array[int] | None  # None if they are older than the base
     note: bytes  # of the base's last entry
-    end: int  # of the last valid batch
-    synced_end: int  # up to here the file is known to be durable
+    end: int  # offset after the last valid batch
+    synced_end: int  # the file is known to be durable up to this offset
 
 
 def _content(data: bytes, base: BaseIndex) -> _Content:
-    """Read the batches of a file whose database is at ``base``.
+    """Parse a checksum file whose database is at ``base``.
 
-    Two batches are known to be durable, with all before them: the first, which is synced before the
-    file gets its name, and the first one of ``base``, which is synced before that is recorded.
+    Two batches, and all batches before them, are known to be durable: the first one, which is
+    synced before the file is renamed into place, and the first one for ``base``, which is synced
+    before the base index is stored.
     """
     if data[: _HEAD.size] != _HEAD.pack(_MAGIC, FORMAT):
         return _Content(None, b"", 0, 0)
@@ -160,7 +165,8 @@ def _content(data: bytes, base: BaseIndex) -> _Content:
     first_end = base_end = 0
     while batch := _batch_at(data, end):
         index, of_batch, page_count, body, end = batch
-        last_frames = max(last_frames, of_batch)  # who learned a page may know an older one
+        # A batch that only adds missing checksums may name an older entry.
+        last_frames = max(last_frames, of_batch)
         note = _take(sums, page_count, body)
         if of_batch == base.last_frames:
             base_note = note
@@ -177,7 +183,7 @@ def _batch(offset: int, base: BaseIndex, page_count: int, body: bytes) -> bytes:
 
 
 def _batch_at(data: bytes, offset: int) -> tuple[int, int, int, memoryview, int] | None:
-    """Return base index, last entry, page count, body and end of the batch there, if valid."""
+    """Return base index, last entry, page count, body and end of a batch; None if it is invalid."""
     start = offset + _BATCH.size + _CRC.size
     if len(data) < start:
         return None
@@ -193,7 +199,7 @@ def _batch_at(data: bytes, offset: int) -> tuple[int, int, int, memoryview, int]
 
 
 def _runs(sums: array[int], numbers: list[int]) -> Iterator[bytes]:
-    """Yield the sums of these pages, in order, where there still are such pages."""
+    """Yield the encoded runs for the sorted page ``numbers``, skipping pages beyond the end."""
     at, end = 0, len(numbers)
     while at < end and numbers[at] <= len(sums):
         first = number = numbers[at]
@@ -204,7 +210,7 @@ def _runs(sums: array[int], numbers: list[int]) -> Iterator[bytes]:
 
 
 def _take(sums: array[int], page_count: int, body: memoryview) -> bytes:
-    """Put the sums of a batch in their places; return its note."""
+    """Copy the runs of a batch into ``checksums``, and return the batch's entry metadata."""
     del sums[page_count:]
     sums.frombytes(bytes((page_count - len(sums)) * sums.itemsize))
     at, note = 0, b""

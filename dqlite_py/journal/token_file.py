@@ -1,7 +1,7 @@
-"""The file that keeps the cluster's token: the token's own line, then one that vouches for it.
+"""The format of the token file: the cluster token on one line, then a version and checksum line.
 
-A byte that changed would make another, equally valid secret, with which no member would talk to
-this one; so the file has a version and a checksum like all others.
+Without the checksum, one changed byte would produce a different but well-formed secret, and all
+other members would reject this one.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ _SEAL: Final = re.compile(r"format ([1-9][0-9]*) check [0-9a-f]{8}")
 
 
 def encode(token: str, version: int = VERSION) -> bytes:
-    """Return the file's content."""
+    """Return the content of a token file for ``token``."""
     check = crc32(f"{version} {token}".encode())
     return f"{token}\nformat {version} check {check:08x}\n".encode()
 
 
 def decode(path: str, data: bytes) -> str:
-    """Return the token in ``data``, the content of ``path``.
+    """Return the token in ``data``, the content of the token file ``path``.
 
-    Raises CorruptFile when any byte differs from what was stored, NewerFormat when the file is
-    whole but of a later version.
+    Raises CorruptFile if any byte differs from what was stored, and NewerFormat if the file is
+    intact but has a later format version.
     """
     token, _, seal = data.decode(errors="replace").partition("\n")
     found = _SEAL.fullmatch(seal.removesuffix("\n"))

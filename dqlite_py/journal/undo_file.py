@@ -1,12 +1,13 @@
-"""Pages of a database file as they were at its base, saved before a checkpoint writes over them.
+"""The undo file: pages of a database as they were at its base, saved before a checkpoint.
 
-Where the log has a page as a delta, only the image before makes it whole again. A crash in a
-checkpoint may leave that page half written, or newer. So the next start puts back what is here, and
-finds each page that it needs as it was at the base.
+A log entry that stores a page as a delta can be applied only to the previous image of that page. A
+crash during a checkpoint may leave the page half written or newer. The next start therefore
+restores the pages in this file before it replays the log.
 
-Batches without gaps, each ``magic u32, body length u32, base index u64, crc32 u32 of all that,
-seeded with the batch's offset``; the body is an encoded frame batch. What follows the last batch of
-a base is of an older one, and counts no more. Integers are little-endian.
+Format (little-endian): consecutive batches, each ``magic u32, body length u32, base index u64,
+crc32 u32`` and a body, which is an encoded frame batch. The CRC covers the rest of the batch and is
+seeded with the batch's offset. Data after the last batch of the current base is left over from an
+older base and is ignored.
 """
 
 from __future__ import annotations
@@ -24,27 +25,31 @@ _MAGIC: Final = 0x55505144  # "DQPU"
 _LEAD: Final = struct.Struct("<IIQ")
 _CRC: Final = struct.Struct("<I")
 _HEAD_BYTES: Final = _LEAD.size + _CRC.size
-_BATCH_BYTES: Final = 256 << 10  # of pages that are read and compressed at once
-_ACCELERATION: Final = 8  # a tenth more bytes in two thirds of the time, and nobody keeps them
+_BATCH_BYTES: Final = 256 << 10  # of pages that are read and compressed at a time
+_ACCELERATION: Final = 8  # 10 % larger in two thirds of the time; the file is short-lived
 
 
 class UndoFile:
-    """Belongs to the thread that checkpoints the database; to whoever opens it before that."""
+    """Saves database pages before a checkpoint overwrites them, so a crash can be undone.
+
+    It is used first by the thread that opens the database, and then only by the checkpoint thread.
+    """
 
     def __init__(self, disk: Disk, path: str, page_size: int) -> None:
         self._disk = disk
         self.path = path
         self._page_size = page_size
         self._base = 0
-        self._saved: set[int] = set()  # pages whose images at that base are here
+        self._saved: set[int] = set()  # pages already saved for ``_base``
         self._end = 0
-        self._is_named = False  # durably; whoever created the file may have been killed
+        # The process that created the file may have been killed before syncing the directory.
+        self._is_named = False
 
     def save(self, base: int, numbers: Iterable[int], in_file: Callable[[int], bytes]) -> None:
-        """Make these pages durable as the database file has them, but those saved since ``base``.
+        """Durably save the pages ``numbers``, except those that are already saved for ``base``.
 
-        A page that ``in_file`` does not find is none that could be put back. Ordering: before a
-        checkpoint writes its first page. Raises DiskFailed; may be repeated after DiskFull.
+        Pages for which ``read_page`` returns no bytes are skipped. Call this before a checkpoint
+        writes its first page. Raises DiskFailed; the call may be retried after DiskFull.
         """
         if base != self._base:
             self._base, self._end = base, 0
@@ -64,7 +69,7 @@ class UndoFile:
             finally:
                 file.close()
         except OSError as error:
-            self._end = synced_end  # a failed sync may have lost all behind it: write that again
+            self._end = synced_end  # a failed sync may have lost everything after this offset
             raise disk_failure(self.path, error) from error
         self._saved.update(wanted)
 
@@ -88,7 +93,7 @@ class UndoFile:
             self._end += _HEAD_BYTES + len(body)
 
     def images(self, base: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the pages that were saved since ``base``. Raises DiskFailed."""
+        """Yield the number and image of each page saved for ``base``. Raises DiskFailed."""
         try:
             if not self._disk.exists(self.path):
                 return
@@ -104,12 +109,15 @@ class UndoFile:
             raise disk_failure(self.path, error) from error
 
     def remove(self) -> None:
-        """Another database file takes the place of the one that these pages are of."""
+        """Delete the undo file, because its database file is being replaced."""
         if self._disk.exists(self.path):
             self._disk.unlink(self.path)
 
     def clear(self) -> None:
-        """Give the room back: the database file is whole at a newer base. Raises DiskFailed."""
+        """Empty the undo file once the database file is complete at a newer base.
+
+        Raises DiskFailed.
+        """
         if self._end:
             self._base = self._end = 0
             self._saved.clear()
@@ -124,7 +132,7 @@ class UndoFile:
 
 
 def _body_at(file: DiskFile, offset: int, base: int) -> bytes:
-    """Return the body of the batch at ``offset``; empty if there is none of that base."""
+    """Return the body of the batch at ``offset``; empty if it is invalid or for another base."""
     head = file.pread(_HEAD_BYTES, offset)
     if len(head) < _HEAD_BYTES:
         return b""

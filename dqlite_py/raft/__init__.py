@@ -1,4 +1,4 @@
-"""A Raft core without I/O: see DESIGN.md; the door is ``RawNode``."""
+"""The Raft consensus algorithm, without I/O. ``RawNode`` is the entry point; see DESIGN.md."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Who votes, what a majority is, and the rules for changing it (dissertation chapter 4).
+"""Membership configurations, quorums, and the rules for changing them (dissertation chapter 4).
 
-A change is proposed as an entry. Layout (big endian)::
+A change is proposed as a log entry with this layout (big endian)::
 
     CONF_CHANGE     u8 kind | u64 node id | context
     CONF_CHANGE_V2  u8 transition | u8 count | count x (u8 kind | u64 node id) | context
@@ -23,7 +23,7 @@ from dqlite_py.records import dataclass
 ProgressMap = dict[int, Progress]
 
 INFINITE_INDEX: Final = (1 << 64) - 1
-"""What a majority of nobody has agreed on: everything."""
+"""The committed index of an empty voter set, which places no limit on a joint quorum."""
 
 _CHANGE: Final = struct.Struct(">BQ")
 _HEAD: Final = struct.Struct(">BB")
@@ -41,7 +41,7 @@ class VoteResult(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class MajorityConfig:
-    """A set of voters that decides by majority; an empty set agrees to everything."""
+    """A set of voters that decides by majority. An empty set accepts every decision."""
 
     ids: frozenset[int] = frozenset()
 
@@ -49,7 +49,7 @@ class MajorityConfig:
         return f"({' '.join(str(voter) for voter in sorted(self.ids))})"
 
     def committed_index(self, acked: Mapping[int, int]) -> int:
-        """Return the largest index that a majority has acknowledged; absent voters count 0."""
+        """Return the highest index acknowledged by a majority. Voters not in ``acked`` count as 0."""
         count = len(self.ids)
         if not count:
             return INFINITE_INDEX
@@ -57,7 +57,7 @@ class MajorityConfig:
         return indexes[count - (count // 2 + 1)]
 
     def vote_result(self, votes: Mapping[int, bool]) -> VoteResult:
-        """Return the state of an election; a voter absent from ``votes`` has not answered."""
+        """Return the state of an election. A voter that is not in ``votes`` has not responded yet."""
         count = len(self.ids)
         if not count:
             return VoteResult.WON
@@ -76,7 +76,7 @@ class MajorityConfig:
 
 @dataclass(frozen=True, slots=True)
 class JointConfig:
-    """Voters that decide by majority, and during a transition also by the old majority."""
+    """The voters of a cluster. During a joint change, both the new and old majority must agree."""
 
     incoming: MajorityConfig = MajorityConfig()
     outgoing: MajorityConfig = MajorityConfig()
@@ -88,22 +88,22 @@ class JointConfig:
 
     @staticmethod
     def of(incoming: Iterable[int], outgoing: Iterable[int] = ()) -> JointConfig:
-        """Return the configuration with these two halves."""
+        """Return the configuration with the given incoming and outgoing voter IDs."""
         return JointConfig(MajorityConfig(frozenset(incoming)), MajorityConfig(frozenset(outgoing)))
 
     @property
     def ids(self) -> frozenset[int]:
-        """All voters of both halves."""
+        """The IDs of all incoming and outgoing voters."""
         return self.incoming.ids | self.outgoing.ids
 
     @property
     def is_joint(self) -> bool:
-        """Whether two majorities must agree."""
+        """Whether a joint change is in progress, so that two majorities must agree."""
         return bool(self.outgoing.ids)
 
     @property
     def is_singleton(self) -> bool:
-        """Whether one voter decides alone."""
+        """Whether the configuration has exactly one voter."""
         return len(self.incoming.ids) == 1 and not self.outgoing.ids
 
     def committed_index(self, acked: Mapping[int, int]) -> int:
@@ -113,16 +113,16 @@ class JointConfig:
         return min(self.incoming.committed_index(acked), self.outgoing.committed_index(acked))
 
     def vote_result(self, votes: Mapping[int, bool]) -> VoteResult:
-        """Return the state of an election: won only if both halves are, lost if either is."""
+        """Return the state of an election: won if both majorities agree, lost if either rejects."""
         one, two = self.incoming.vote_result(votes), self.outgoing.vote_result(votes)
         if one is two:
             return one
         return VoteResult.LOST if VoteResult.LOST in (one, two) else VoteResult.PENDING
 
 
-# --- changes as they are proposed -------------------------------------------------------------
+# --- proposed changes -----------------------------------------------------------------------------
 class ConfChangeKind(IntEnum):
-    """What happens to one member."""
+    """The operation that a membership change applies to one member."""
 
     ADD_NODE = 0
     REMOVE_NODE = 1
@@ -131,10 +131,11 @@ class ConfChangeKind(IntEnum):
 
 
 class ConfChangeTransition(IntEnum):
-    """How a change passes through a joint configuration (dissertation section 4.3).
+    """How a membership change uses a joint configuration (dissertation section 4.3).
 
-    AUTO uses one only if the change needs it and leaves it by itself; JOINT_IMPLICIT always uses
-    one and leaves it by itself; JOINT_EXPLICIT stays until an empty change is proposed.
+    AUTO uses one only if the change needs it, and leaves it automatically. JOINT_IMPLICIT always
+    uses one and leaves it automatically. JOINT_EXPLICIT stays joint until an empty change is
+    proposed.
     """
 
     AUTO = 0
@@ -152,9 +153,9 @@ class ConfChangeSingle:
 
 @dataclass(frozen=True, slots=True)
 class ConfChangeV2:
-    """A membership change of any number of steps; without steps it leaves a joint configuration.
+    """A membership change with any number of steps. Without steps it leaves a joint configuration.
 
-    ``context`` is the application's and is applied with the change.
+    ``context`` is opaque data that the application receives with the change.
     """
 
     transition: ConfChangeTransition = ConfChangeTransition.AUTO
@@ -163,17 +164,17 @@ class ConfChangeV2:
 
     @property
     def leaves_joint(self) -> bool:
-        """Whether this ends a joint configuration."""
+        """Whether this change ends a joint configuration."""
         return self.transition is ConfChangeTransition.AUTO and not self.changes
 
     @property
     def enters_joint(self) -> bool:
-        """Whether this goes through a joint configuration."""
+        """Whether this change goes through a joint configuration."""
         return self.transition is not ConfChangeTransition.AUTO or len(self.changes) > 1
 
     @property
     def auto_leave(self) -> bool:
-        """Whether the joint configuration is left without being asked."""
+        """Whether the leader leaves the joint configuration automatically."""
         return self.transition is not ConfChangeTransition.JOINT_EXPLICIT
 
 
@@ -186,7 +187,7 @@ class ConfChange:
     context: bytes = b""
 
     def as_v2(self) -> ConfChangeV2:
-        """Return the same change in the general form."""
+        """Return this change as an equivalent ``ConfChangeV2``."""
         step = ConfChangeSingle(self.kind, self.node_id)
         return ConfChangeV2(changes=(step,), context=self.context)
 
@@ -239,7 +240,7 @@ def _decode_v2(data: bytes) -> ConfChangeV2:
 
 
 def as_v2(change: ConfChange | ConfChangeV2) -> ConfChangeV2:
-    """Return ``change`` in the general form."""
+    """Return ``change`` as a ``ConfChangeV2``, converting it if necessary."""
     return change.as_v2() if isinstance(change, ConfChange) else change
 
 
@@ -249,10 +250,10 @@ _NO_VOTERS: Final = JointConfig()
 # --- configurations ---------------------------------------------------------------------------
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Who votes and who only learns.
+    """The voters and learners of a cluster.
 
-    ``learners_next`` are outgoing voters that turn into learners when the joint configuration
-    ends: until then they vote, so they cannot be learners yet.
+    ``learners_next`` are outgoing voters that become learners when the joint configuration ends.
+    Until then they still vote, so they cannot be in ``learners``.
     """
 
     voters: JointConfig = _NO_VOTERS
@@ -272,11 +273,11 @@ class Configuration:
 
     @property
     def members(self) -> frozenset[int]:
-        """Everyone who replicates the log."""
+        """The IDs of all voters and learners."""
         return self.voters.ids | self.learners
 
     def conf_state(self) -> ConfState:
-        """Return the form that is stored and sent."""
+        """Return this configuration as a ``ConfState``, the form that is stored and sent."""
         return ConfState(
             tuple(sorted(self.voters.incoming.ids)),
             tuple(sorted(self.voters.outgoing.ids)),
@@ -287,7 +288,7 @@ class Configuration:
 
     @staticmethod
     def from_conf_state(state: ConfState) -> Configuration:
-        """Return the configuration that ``conf_state`` was called on."""
+        """Return the configuration that a stored or received ``ConfState`` describes."""
         return Configuration(
             JointConfig.of(state.voters, state.voters_outgoing),
             frozenset(state.learners),
@@ -297,7 +298,7 @@ class Configuration:
 
 
 class Draft:
-    """A configuration being changed step by step."""
+    """A mutable copy of a configuration and its progress, to which changes are applied."""
 
     def __init__(
         self,
@@ -313,7 +314,7 @@ class Draft:
         self._make_progress = make_progress
 
     def apply(self, changes: Iterable[ConfChangeSingle]) -> None:
-        """Take the steps in order; raises InvalidConfChange if no voter is left."""
+        """Apply the steps of a change in order. Raises InvalidConfChange if no voter is left."""
         for change in changes:
             if change.node_id == 0 or change.kind == ConfChangeKind.UPDATE_NODE:
                 continue
@@ -369,7 +370,7 @@ class Draft:
         self.outgoing.clear()
 
     def finish(self, *, auto_leave: bool) -> tuple[Configuration, ProgressMap]:
-        """Return the result; raises InvariantBroken if its parts contradict each other."""
+        """Return the new configuration and progress. Raises RaftInvariantBroken if they conflict."""
         configuration = Configuration(
             JointConfig.of(self.incoming, self.outgoing),
             frozenset(self.learners),
@@ -384,7 +385,7 @@ class Draft:
 
 
 class Changer:
-    """Computes configurations from one configuration; changes nothing itself."""
+    """Computes the configuration that results from a membership change, without side effects."""
 
     def __init__(
         self,
@@ -401,7 +402,7 @@ class Changer:
         self._max_inflight_bytes = max_inflight_bytes
 
     def _make_progress(self, is_learner: bool) -> Progress:
-        """A new member is probed from the last entry on, and is not suspected of being dead."""
+        """Return the progress of a new member: probed from the last entry, and counted as active."""
         window = self._max_inflight_messages, self._max_inflight_bytes
         progress = Progress(0, max(self._last_index, 1), *window, is_learner=is_learner)
         progress.recent_active = True
@@ -419,9 +420,9 @@ class Changer:
         return self.simple(change.changes)
 
     def simple(self, changes: Iterable[ConfChangeSingle]) -> tuple[Configuration, ProgressMap]:
-        """Change at most one voter: old and new majorities then always overlap (4.1).
+        """Apply a change of at most one voter, so that old and new majorities always overlap.
 
-        Raises InvalidConfChange.
+        See dissertation section 4.1. Raises InvalidConfChange.
         """
         voters = self._configuration.voters
         if voters.is_joint:
@@ -435,7 +436,10 @@ class Changer:
     def enter_joint(
         self, changes: Iterable[ConfChangeSingle], *, auto_leave: bool
     ) -> tuple[Configuration, ProgressMap]:
-        """Require both the present and the changed majority (4.3); raises InvalidConfChange."""
+        """Apply ``changes`` and return a joint configuration of the old and the new voters.
+
+        See dissertation section 4.3. Raises InvalidConfChange.
+        """
         voters = self._configuration.voters
         if voters.is_joint:
             raise InvalidConfChange("config is already joint")
@@ -447,7 +451,10 @@ class Changer:
         return draft.finish(auto_leave=auto_leave)
 
     def leave_joint(self) -> tuple[Configuration, ProgressMap]:
-        """Return to one majority; raises InvalidConfChange if there is only one."""
+        """Return the configuration without its outgoing voters.
+
+        Raises InvalidConfChange if the configuration is not joint.
+        """
         if not self._configuration.voters.is_joint:
             raise InvalidConfChange("can't leave a non-joint config")
         draft = self._draft()
@@ -455,7 +462,7 @@ class Changer:
         return draft.finish(auto_leave=False)
 
     def restore(self, state: ConfState) -> tuple[Configuration, ProgressMap]:
-        """Return the configuration stored as ``state`` with fresh progress for everyone."""
+        """Return the configuration stored as ``state``, with initial progress for every member."""
         configuration = Configuration.from_conf_state(state)
         draft = Draft(configuration, {}, self._make_progress)
         for member in configuration.members:

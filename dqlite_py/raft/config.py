@@ -1,4 +1,4 @@
-"""What one Raft member is given: settings, a log to read, randomness, and somebody to tell."""
+"""The settings of a Raft member, and the interfaces to its log, randomness and tracing."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from dqlite_py.records import dataclass
 
 
 class ReadOnlyMode(IntEnum):
-    """How a leader makes sure that it still leads before it answers a ReadIndex request.
+    """How a leader confirms its leadership before it responds to a ReadIndex request.
 
-    SAFE asks a quorum; LEASE_BASED trusts its clock and needs ``check_quorum``.
+    SAFE exchanges heartbeats with a quorum. LEASE_BASED relies on the leader's clock and requires
+    ``check_quorum``.
     """
 
     SAFE = 0
@@ -21,52 +22,53 @@ class ReadOnlyMode(IntEnum):
 
 
 class Random(Protocol):
-    """The randomness that the core needs, for election timeouts only."""
+    """The source of random numbers for the Raft core, used only for election timeouts."""
 
     def randrange(self, start: int, stop: int) -> int:
-        """Return an int in [start, stop)."""
+        """Return a random integer in [start, stop)."""
 
 
 class LogReader(Protocol):
-    """The stable log as the core sees it; the core never writes.
+    """Read-only access to the durable log for the Raft core, which never writes it.
 
-    Entries become visible here before the core is told that they are stable.
+    Entries must be visible here before they are reported to the core as stable.
     """
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """Return what was stored before this start."""
+        """Return the hard state and the configuration that were stored before this start."""
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> Sequence[Entry]:
-        """Return entries in [lo, hi), at least one, then as many as fit ``max_bytes``.
+        """Return the entries in [lo, hi) that fit in ``max_bytes``, but at least one.
 
-        Raises Compacted if ``lo`` is before ``first_index`` and Unavailable if ``hi`` is beyond
-        ``last_index() + 1``.
+        Raises LogCompacted if ``lo`` is before ``first_index()``, and EntryUnavailable if ``hi`` is
+        beyond ``last_index() + 1``.
         """
 
     def term(self, index: int) -> int:
         """Return the term at ``index`` in [first_index - 1, last_index].
 
-        The term of the position before the first entry stays known for the log match check.
-        Raises Compacted or Unavailable outside that range.
+        The term of the position before the first entry is retained for the log matching check.
+        Raises LogCompacted or EntryUnavailable outside that range.
         """
 
     def first_index(self) -> int:
         """Return the first index that ``entries`` can return."""
 
     def last_index(self) -> int:
-        """Return the last index stored; ``first_index() - 1`` if the log is empty."""
+        """Return the last stored index, or ``first_index() - 1`` if the log is empty."""
 
     def snapshot(self, to: int) -> Snapshot:
-        """Return the newest snapshot for member ``to``, at or after ``first_index() - 1``.
+        """Return the newest snapshot to send to member ``to``, at or after ``first_index() - 1``.
 
-        Raises SnapshotTemporarilyUnavailable when it is being prepared.
+        Raises SnapshotTemporarilyUnavailable while the snapshot is being prepared.
         """
 
 
 class TraceEvent(NamedTuple):
-    """Something that the core has done or refused: what, in etcd-io/raft's words, and the facts.
+    """A trace record of one action of the Raft core, worded like the log of etcd-io/raft.
 
-    ``node`` and ``term`` are among them. Facts may be live objects: read them at once.
+    ``fields`` always includes ``node`` and ``term``. Its values may be mutable objects, so read
+    them immediately.
     """
 
     what: str
@@ -75,16 +77,19 @@ class TraceEvent(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """Settings of one Raft member; ``check`` raises ValueError when they contradict each other.
+    """The settings of one Raft member. ``validate`` raises ValueError if they are inconsistent.
 
-    ``election_tick`` and ``heartbeat_tick`` count calls of ``tick``; the election timeout is drawn
-    from [election_tick, 2 * election_tick), see also ``RawNode.fit``. ``applied`` is the last index
-    the application has already applied. All sizes are in bytes; ``max_inflight_bytes`` 0 means no
-    limit by size. ``max_pending_reads`` bounds ReadIndex requests that wait for a quorum or a first
-    commit; further ones are dropped. With ``commit_told_when_asked`` a leader sends nothing that
-    tells only a commit index: followers learn it with the next entry or heartbeat, or by
-    ``RawNode.commit_news``. A member that ``stands_in`` leads only until somebody else can, see
-    ``stand_in``.
+    ``election_tick`` and ``heartbeat_tick`` count calls of ``tick``. The election timeout is drawn
+    from [election_tick, 2 * election_tick); see also ``RawNode.adapt_to_latency``. ``applied`` is
+    the last index that the application has already applied.
+
+    All sizes are in bytes, and a ``max_inflight_bytes`` of 0 means no size limit.
+    ``max_pending_reads`` limits the ReadIndex requests that wait for a quorum or for the first
+    commit of a term; further requests are dropped.
+
+    With ``defer_commit_notices``, a leader sends no message just to announce a commit index.
+    Followers learn it from the next entry or heartbeat, or from ``RawNode.take_commit_notices``. A
+    member with ``is_witness`` leads only until another voter can take over; see ``witness``.
     """
 
     id: int
@@ -95,7 +100,7 @@ class Config:
     applied: int = 0
     async_storage_writes: bool = False
     max_size_per_message_bytes: int = 1 << 20
-    max_probe_bytes: int = NO_LIMIT  # of entries, to a follower whose log's end is not known
+    max_probe_bytes: int = NO_LIMIT  # of entries in an append to a follower that is being probed
     max_committed_bytes_per_ready: int = NO_LIMIT
     max_uncommitted_bytes: int = NO_LIMIT
     max_inflight_messages: int = 256

@@ -1,4 +1,4 @@
-"""Becoming leader: campaigns, votes and their pre-vote rehearsal (dissertation 3.4, 4.2.3, 9.6)."""
+"""Leader election: campaigns, votes and pre-votes (dissertation 3.4, 4.2.3, 9.6)."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from dqlite_py.raft.stand_in import stand_for
 from dqlite_py.raft.state import RaftState
 
 TRANSFER_CONTEXT: Final = b"transfer"
-"""In a vote request: the leader itself asked for this election and waives its lease."""
+"""In a vote request: the leader requested this election, so voters ignore its lease."""
 
 FORGETFUL_CONTEXT: Final = b"forgetful"
-"""In a granted pre-vote: this voter may have voted in later terms than it knows."""
+"""In a granted pre-vote: the voter may have lost votes that it cast in later terms."""
 
 
 class Campaign(Enum):
-    """Why and how a member campaigns."""
+    """The kind of campaign: a pre-vote round, a regular election or a leadership transfer."""
 
     PRE_ELECTION = "pre-election"
     ELECTION = "election"
@@ -28,9 +28,9 @@ class Campaign(Enum):
 
 
 def start_election(raft: RaftState, campaign: Campaign) -> None:
-    """Campaign if this member may: it votes, and has applied every committed membership change.
+    """Start a campaign if this member is a voter and has applied all committed membership changes.
 
-    A member that has not might count a quorum of an outdated configuration.
+    With an unapplied change, the member might count a quorum of an outdated configuration.
     """
     if raft.role is Role.LEADER:
         raft.note("ignoring MsgHup because already leader")
@@ -40,23 +40,23 @@ def start_election(raft: RaftState, campaign: Campaign) -> None:
         raft.note("has pending configuration changes")
     else:
         raft.note("is starting a new election")
-        # Without a rehearsal nobody says beforehand what he may have forgotten.
+        # Without a pre-vote round, voters cannot report that they may have lost votes.
         raft.has_doubtful_votes = campaign is Campaign.ELECTION
         _ask_for_votes(raft, campaign)
 
 
 def campaign_at_once(raft: RaftState, message: Message) -> None:
-    """The leader hands over: no pre-vote, because this member is known to be up to date."""
+    """Campaign for a leadership transfer. The log is known to be current, so skip the pre-vote."""
     raft.note("received MsgTimeoutNow", message=message)
     start_election(raft, Campaign.TRANSFER)
 
 
 def _ask_for_votes(raft: RaftState, campaign: Campaign) -> None:
-    """Ask every voter, including itself by way of its own storage, for a vote."""
+    """Request a vote from every voter. This member's own vote passes through its storage."""
     if campaign is Campaign.PRE_ELECTION:
         raft.become_pre_candidate()
         request, answer = MessageKind.PRE_VOTE, MessageKind.PRE_VOTE_RESP
-        term = raft.term + 1  # the term it would campaign in; its own stays
+        term = raft.term + 1  # the term of the real election; the member's own term is unchanged
     else:
         raft.become_candidate()
         request, answer = MessageKind.VOTE, MessageKind.VOTE_RESP
@@ -83,10 +83,11 @@ def _ask_for_votes(raft: RaftState, campaign: Campaign) -> None:
 
 
 def answer_vote_request(raft: RaftState, message: Message) -> None:
-    """Grant a vote to one candidate a term whose log has everything this one has.
+    """Respond to a vote or pre-vote request.
 
-    A learner answers too: the candidate may know of its promotion before it does. The answer
-    leaves only after the vote is durable.
+    A member votes for one candidate per term, and only if the candidate's log is at least as up to
+    date as its own. A learner also responds, because the candidate may already know of its
+    promotion. The response is sent only after the vote is durable.
     """
     is_pre_vote = message.kind == MessageKind.PRE_VOTE
     may_vote = (
@@ -96,7 +97,7 @@ def answer_vote_request(raft: RaftState, message: Message) -> None:
     )
     granted = may_vote and raft.log.is_up_to_date(message.index, message.log_term)
     note_vote(raft, "cast" if granted else "rejected", message)
-    # A granted pre-vote answers with the term asked about, a refusal with the own term, so that
+    # A granted pre-vote carries the requested term. A rejection carries this member's term, so that
     # an outdated candidate learns it.
     raft.messages_after_append.append(
         Message(
@@ -116,16 +117,16 @@ def answer_vote_request(raft: RaftState, message: Message) -> None:
 
 
 def note_vote(raft: RaftState, what: str, request: Message) -> None:
-    """Trace what became of a vote request."""
+    """Trace the outcome of a vote request."""
     left_ticks = raft.election_tick - raft.election_elapsed
     raft.note(what, log=raft.log, vote=raft.vote, message=request, left_ticks=left_ticks)
 
 
 def _take_vote(raft: RaftState, message: Message) -> None:
-    """Count an answer, each member's first one only, and act on where the election stands."""
+    """Count each member's first vote response, and change role if the election is decided."""
     rehearses = raft.role is Role.PRE_CANDIDATE
     if (message.kind == MessageKind.PRE_VOTE_RESP) != rehearses:
-        return  # of an earlier campaign
+        return  # the response belongs to an earlier campaign
     votes, voters = raft.votes, raft.configuration.voters
     votes.setdefault(message.from_, not message.reject)
     raft.has_doubtful_votes |= message.context == FORGETFUL_CONTEXT
@@ -133,7 +134,7 @@ def _take_vote(raft: RaftState, message: Message) -> None:
     raft.note("has received votes", message=message, votes=votes, voters=voters.ids)
     result = voters.vote_result(votes)
     if result is VoteResult.LOST:
-        # A refused pre-vote carries its sender's term, which step has already compared.
+        # A rejected pre-vote carries its sender's term, which ``step`` has already compared.
         raft.become_follower(raft.term, 0)
     elif result is VoteResult.WON and rehearses:
         _ask_for_votes(raft, Campaign.ELECTION)
@@ -143,7 +144,7 @@ def _take_vote(raft: RaftState, message: Message) -> None:
 
 
 def _from_leader(raft: RaftState, message: Message) -> None:
-    """Somebody won this term: there is at most one leader, so follow it."""
+    """Become a follower of the sender, which has won this term, and handle its message."""
     raft.become_follower(message.term, message.from_)
     LEADERS_MESSAGES[message.kind](raft, message)
 
@@ -165,4 +166,4 @@ CANDIDATE_HANDLERS: Final = {
     MessageKind.PROP: _drop_proposal,
     MessageKind.TIMEOUT_NOW: _ignore_timeout_now,
 }
-"""What a candidate, and a pre-candidate, does with messages of its own term."""
+"""The handlers of a candidate or pre-candidate for messages of its own term."""

@@ -1,17 +1,17 @@
-"""What the Raft core raises; it imports nothing, so these stand apart from the package's tree."""
+"""The exceptions of the Raft core. They are separate from ``dqlite_py.errors`` to keep it pure."""
 
 from __future__ import annotations
 
 
 class RaftError(Exception):
-    """Base of everything the Raft core raises on purpose."""
+    """The base class of all exceptions that the Raft core raises deliberately."""
 
 
 class ProposalDropped(RaftError):
-    """The proposal was not appended and never will be; the caller may try again elsewhere.
+    """The proposal was not appended and never will be, so the caller may retry it.
 
-    Raised when no leader is known, leadership is being transferred, this member may not forward,
-    or the uncommitted part of the log is too large.
+    Raised when no leader is known, leadership is being transferred, forwarding is disabled, or the
+    uncommitted part of the log is too large.
     """
 
 
@@ -20,15 +20,16 @@ class PeerNotFound(RaftError):
 
 
 class ForeignLog(PeerNotFound):
-    """A member of the configuration showed that its log is not of one piece with this one.
+    """A peer sent a message that is impossible if both members share one log history.
 
-    It has promised what it no longer holds, or holds what was lost elsewhere: an older copy of some
-    member's disk was put back. The message had no effect. Raised once a term for each member.
+    The peer has lost entries that it acknowledged, or has entries that other members lost. This
+    happens when a member's disk is restored from an older copy. The message had no effect. Raised
+    at most once per term for each peer.
     """
 
 
 def second_leader(term: int, leader_id: int) -> str:
-    """Return what is wrong with a member that leads ``term`` beside ``leader_id``."""
+    """Return the error text for a peer that claims to lead ``term``, which ``leader_id`` leads."""
     return (
         f"it leads term {term} as {leader_id:x} does: a member has voted twice, as one may whose "
         "disk was put back"
@@ -40,15 +41,15 @@ class LocalMessage(RaftError):
 
 
 class Compacted(RaftError):
-    """The requested log position lies before the first index that storage still holds."""
+    """The requested log index is before the first index in storage."""
 
 
 class Unavailable(RaftError):
-    """The requested log position lies after the last index that storage holds."""
+    """The requested log index is after the last index in storage."""
 
 
 class SnapshotTemporarilyUnavailable(RaftError):
-    """No snapshot is ready now; the leader asks again at the follower's next heartbeat."""
+    """No snapshot is ready yet. The leader retries after the follower's next heartbeat response."""
 
 
 class InvalidConfChange(RaftError):
@@ -56,9 +57,10 @@ class InvalidConfChange(RaftError):
 
 
 class OutOfStep(RaftError):
-    """This member's disk is older, or newer, than what the cluster goes by: it must not go on.
+    """This member's log is older or newer than the cluster's history, so the member must stop.
 
-    No defect: an older copy of this disk, or of the others', was put back.
+    This is not a bug: the disk of this member, or of other members, was restored from an older
+    copy.
     """
 
 
@@ -72,7 +74,7 @@ class OwnLogLost(OutOfStep):
 
 
 class CommittedElsewhere(OutOfStep):
-    """The entry at ``index`` is committed here, and the leader ``leader_id`` has another one."""
+    """The entry at ``index`` is committed on this member, but the leader has a different one."""
 
     def __init__(self, index: int, committed: int, leader_id: int) -> None:
         super().__init__(

@@ -1,4 +1,4 @@
-"""What a follower does with messages of its own term."""
+"""The follower role: handlers for messages of the current term."""
 
 from __future__ import annotations
 
@@ -19,15 +19,16 @@ _APP_RESP: Final = MessageKind.APP_RESP
 
 
 def _handle_append(raft: RaftState, message: Message) -> None:
-    """Append what fits and acknowledge, after it is durable, exactly what matched.
+    """Append the leader's entries if the logs match, and acknowledge them once they are durable.
 
-    A refusal hints at the last position whose term could agree with the leader's, so that the
-    leader skips a whole conflicting term at once.
+    A rejection includes a hint: the last position whose term could agree with the leader's log. The
+    leader can then skip a whole conflicting term in one round trip.
     """
     log = raft.log
     answers = raft.messages_after_append
     if message.index < log.committed:
-        # An old append, or one of a leader that was elected without what is committed here.
+        # A delayed append, or one from a leader that was elected without this member's committed
+        # entries.
         _require_same_past(raft, message.index, message.log_term)
         for entry in message.entries:
             _require_same_past(raft, entry.index, entry.term)
@@ -57,19 +58,19 @@ def _handle_append(raft: RaftState, message: Message) -> None:
 
 
 def _require_same_past(raft: RaftState, index: int, term: int) -> None:
-    """Raise CommittedElsewhere if the leader's entry at ``index`` contradicts a committed one.
+    """Raise CommittedEntryConflict if the leader's entry at ``index`` contradicts a committed one.
 
-    A majority elected it, so what is committed here has been lost there.
+    A majority elected that leader, so the majority has lost what this member has committed.
     """
     if raft.log.contradicts(index, term):
         raise CommittedElsewhere(index, raft.log.committed, raft.leader_id)
 
 
 def _handle_heartbeat(raft: RaftState, message: Message) -> None:
-    """Learn the commit index, and echo the context that confirms reads.
+    """Advance the commit index, and echo the context that confirms pending reads.
 
-    A leader sends no more than this member has acknowledged as durable in this term; raises
-    OwnLogLost if the log does not reach that far.
+    A leader never sends a commit index beyond what this member acknowledged as durable in this
+    term. Raises AcknowledgedEntriesLost if the log does not reach that index.
     """
     if message.commit > raft.log.last:
         raise OwnLogLost(message.commit, raft.log.last)
@@ -88,7 +89,7 @@ def _handle_heartbeat(raft: RaftState, message: Message) -> None:
 
 
 def _handle_snapshot(raft: RaftState, message: Message) -> None:
-    """Take a snapshot that is ahead of the log; acknowledge after it has been installed."""
+    """Accept a snapshot that is ahead of the log, and acknowledge it once it is installed."""
     snapshot = message.snapshot
     if snapshot is None:
         return
@@ -134,15 +135,16 @@ def _restore(raft: RaftState, snapshot: Snapshot) -> bool:
 
 
 def _handle_commit(raft: RaftState, message: Message) -> None:
-    """Take a commit index as from an empty append, of which the leader needs no answer."""
+    """Advance the commit index as an empty append would, but without sending a response."""
     if raft.log.matches(message.index, message.log_term):
         raft.log.commit_to(min(message.commit, message.index))
 
 
 def _from_leader(raft: RaftState, message: Message) -> None:
-    """Take the sender for the leader of this term; raises ForeignLog if another one is.
+    """Accept the sender as the leader of this term, and handle its message.
 
-    To answer both would let both commit and confirm reads.
+    Raises PeerLogDiverged if another member already leads this term. Responding to both leaders
+    would let both commit entries and confirm reads.
     """
     if raft.leader_id != message.from_:
         if raft.leader_id:
@@ -162,9 +164,10 @@ def _forward_proposal(raft: RaftState, message: Message) -> None:
 
 
 def _forward_read(raft: RaftState, message: Message) -> None:
-    """Pass this member's own request to the leader; another's is dropped, it will ask again.
+    """Forward this member's own ReadIndex request to the leader.
 
-    The leader answers to the sender, and a sender can be authenticated only as itself.
+    A request from another member is dropped, and that member retries. It cannot be relayed, because
+    the leader responds to the sender, and a member can authenticate only as itself.
     """
     if message.from_ not in (0, raft.id):
         reason = f"not the leader that {message.from_} takes it for"
@@ -176,10 +179,10 @@ def _forward_read(raft: RaftState, message: Message) -> None:
 
 
 def _read_confirmed(raft: RaftState, message: Message) -> None:
-    """Let a read run once ``message.index`` is applied.
+    """Let a pending read run once ``message.index`` is applied.
 
-    The leader has committed an entry of its own term there (dissertation 6.4). A member whose log
-    says otherwise would read what only it takes for committed.
+    The leader has committed an entry of its own term at that index (dissertation 6.4). If this
+    member's log disagrees, the read would return data that no other member regards as committed.
     """
     _require_same_past(raft, message.index, message.term)
     raft.read_states.append(ReadState(message.index, message.context))

@@ -1,4 +1,4 @@
-"""What a leader does: bring its followers up to date, commit, confirm reads, hand over."""
+"""The leader role: replication, commit, ReadIndex and leadership transfer."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ _APP, _NORMAL = MessageKind.APP, EntryKind.NORMAL
 _PROBE, _REPLICATE, _SNAPSHOT = ProgressState
 
 _Batch = tuple[int, tuple[Entry, ...]]
-"""What the log holds from some index on: the term before it, and as much as one message may."""
+"""The payload of an append: the term of the previous entry, and the entries for one message."""
 
 
 # --- proposals --------------------------------------------------------------------------------
 def propose(raft: RaftState, entries: Sequence[Entry]) -> None:
-    """Append entries and send them; raises ProposalDropped for a refused proposal."""
+    """Append ``entries`` and send them to the followers. Raises ProposalDropped."""
     if raft.id not in raft.progress:
         raft.drop_proposal("this leader has been removed")
     if raft.lead_transferee:
@@ -61,20 +61,21 @@ def propose(raft: RaftState, entries: Sequence[Entry]) -> None:
     except ProposalDropped:
         raft.pending_conf_index = previous_conf_index
         raise
-    batches = {}  # mostly all followers lack just these: they need not be read back from the log
+    # Usually all followers need exactly these entries, so avoid reading them from the log.
+    batches = {}
     if size + ENTRY_OVERHEAD_BYTES * len(appended) <= raft.config.max_size_per_message_bytes:
         batches[appended[0].index] = before, appended
     broadcast_append(raft, batches)
-    raft.commit_untold = False  # who got nothing is told when it answers
+    raft.commit_untold = False  # a follower that was sent nothing is notified when it responds
 
 
 def _propose(raft: RaftState, message: Message) -> None:
     propose(raft, message.entries)
 
 
-# --- changes of members -----------------------------------------------------------------------
+# --- membership changes ---------------------------------------------------------------------------
 def _check_conf_changes(raft: RaftState, proposed: Sequence[Entry]) -> list[Entry]:
-    """Replace membership changes that must not be appended now by empty entries."""
+    """Replace each membership change that must not be appended now with an empty entry."""
     checked = []
     for index, entry in enumerate(proposed, raft.log.last + 1):
         if entry.kind != _NORMAL:
@@ -95,11 +96,11 @@ def _check_conf_changes(raft: RaftState, proposed: Sequence[Entry]) -> list[Entr
 
 
 def _objection(raft: RaftState, change: ConfChangeV2) -> str:
-    """Return why ``change`` must not be appended now, or an empty string.
+    """Return why ``change`` must not be appended now, or an empty string if it may be.
 
-    One change at a time may be unapplied (dissertation 4.1): otherwise two majorities that do not
-    overlap could arise. So the present configuration is also the one that it will be applied to,
-    and what does not fit now never will.
+    Only one change may be unapplied at a time (dissertation 4.1), or two disjoint majorities could
+    form. The change will therefore be applied to the current configuration, and can be validated
+    against it now.
     """
     applied = raft.log.applied
     joint = raft.configuration.voters.is_joint
@@ -136,10 +137,10 @@ def leave_joint_if_due(raft: RaftState) -> None:
 
 
 def configuration_changed(raft: RaftState, own: Progress | None) -> None:
-    """Go on with other followers, or step down if this member is no voter any more.
+    """Continue replication under a new configuration, or step down if no longer a voter.
 
-    It leads on until its last entries are out, unless asked otherwise (dissertation 4.2.2), but
-    does not count itself.
+    Unless ``step_down_on_removal`` is set, a removed leader keeps leading so that its last entries
+    are replicated (dissertation 4.2.2), but it does not count toward the quorum.
     """
     if own is None or own.is_learner:
         if raft.config.step_down_on_removal:
@@ -156,9 +157,9 @@ def configuration_changed(raft: RaftState, own: Progress | None) -> None:
 
 # --- replication ------------------------------------------------------------------------------
 def broadcast_append(raft: RaftState, batches: dict[int, _Batch] | None = None) -> None:
-    """Send every follower that is not paused an append, empty if it has everything.
+    """Send an append to every follower that is not paused; it is empty if the follower is current.
 
-    Followers that are equally far get the same entries, which ``batches`` may hold already.
+    Followers at the same index get the same entries. ``batches`` caches those by start index.
     """
     batches = {} if batches is None else batches
     for peer in raft.peer_ids:
@@ -173,11 +174,11 @@ def _try_send_append(
     send_if_empty: bool,
     batches: dict[int, _Batch] | None = None,
 ) -> bool:
-    """Send one append, or a snapshot if the log no longer reaches back; tell whether it was sent.
+    """Send one append, or a snapshot if the entries are compacted. Return whether it was sent.
 
-    While the window of unacknowledged appends is full only empty ones go out, which let a
-    follower that lost them all be noticed. A probe is repeated with every heartbeat that is
-    answered, though the first may be on its way over a slow link: it takes little along.
+    While the window of unacknowledged appends is full, only empty appends are sent; they detect a
+    follower that lost all earlier ones. A probe is resent after every heartbeat response, although
+    the first may still be in flight on a slow link, so large entries are left out of probes.
     """
     if progress.flow_paused or progress.state is _SNAPSHOT:
         return False
@@ -237,11 +238,11 @@ def _try_send_snapshot(raft: RaftState, to: int, progress: Progress) -> bool:
 
 
 def commit_news(raft: RaftState) -> list[Message]:
-    """Return what tells the commit index to the followers that have not heard it.
+    """Return COMMIT messages for the followers that have not been sent the commit index yet.
 
-    Only those that are being streamed to: they hold, or are about to get, the entries up to
-    ``next``. A follower that lacks them after all ignores the COMMIT, which asks for no answer, and
-    the next heartbeat reveals it. Anybody else is told by what brings it up to date.
+    Only followers in the REPLICATE state get one: they have, or will soon have, the entries before
+    ``next``. A follower that lacks those entries ignores the COMMIT, and the next heartbeat reveals
+    the gap. Other followers learn the commit index as they catch up.
     """
     raft.commit_untold = False
     log, news = raft.log, []
@@ -266,13 +267,14 @@ def commit_news(raft: RaftState) -> list[Message]:
 
 
 def broadcast_heartbeat(raft: RaftState) -> None:
-    """Send every follower a heartbeat that also asks it to confirm waiting reads.
+    """Send every follower a heartbeat, which also asks it to confirm pending reads.
 
-    The commit index sent never exceeds what the follower has acknowledged, because only up to
-    there is its log known to match.
+    The commit index in a heartbeat never exceeds what the follower has acknowledged, because its
+    log is known to match only up to there.
 
-    An answer tells that a follower is there, and may start what was lost anew. So none is wanted of
-    one that has all entries and has been heard since the last check of the quorum.
+    A response shows that the follower is alive, and may trigger the retransmission of lost entries.
+    With low latency, the leader therefore requests no response from a follower that has all entries
+    and has been active since the last quorum check.
     """
     context = raft.pending_reads.heartbeat_context()
     spares = raft.answers_are_quick and raft.config.check_quorum and not context
@@ -297,10 +299,10 @@ def broadcast_heartbeat(raft: RaftState) -> None:
 
 
 def _try_commit(raft: RaftState) -> bool:
-    """Commit what a quorum holds, if that ends in this leader's own term.
+    """Commit the entries that a quorum has stored, if the last of them is from the current term.
 
-    Entries of earlier terms are committed only together with one of the own term: a quorum that
-    holds them could still be overruled (dissertation 3.6.2, figure 3.7).
+    Entries of earlier terms are committed only together with an entry of the current term, because
+    they could still be overwritten even if a quorum has them (dissertation 3.6.2, figure 3.7).
     """
     progress = raft.progress
     voters = raft.configuration.voters
@@ -319,7 +321,7 @@ def _try_commit(raft: RaftState) -> bool:
     return True
 
 
-# --- followers' answers -----------------------------------------------------------------------
+# --- responses from followers ---------------------------------------------------------------------
 def _append_answered(raft: RaftState, message: Message) -> None:
     progress = raft.progress.get(message.from_)
     if progress is None:
@@ -336,7 +338,7 @@ def _append_answered(raft: RaftState, message: Message) -> None:
     if state is _PROBE:
         progress.become_replicate()
     elif state is _SNAPSHOT and progress.match + 1 >= log.first_index():
-        # The follower caught up, perhaps by another snapshot than the one sent.
+        # The follower caught up, possibly from a different snapshot than the one that was sent.
         raft.note("recovered from needing snapshot", to=message.from_, progress=progress)
         progress.become_probe()
         progress.become_replicate()
@@ -359,7 +361,7 @@ def _append_answered(raft: RaftState, message: Message) -> None:
 
 
 def _go_on(raft: RaftState, member: int, progress: Progress) -> None:
-    """Send what the window has room for: maybe more than one size-limited append."""
+    """Send as many appends as the window allows, and complete a pending leadership transfer."""
     last = raft.log.last
     while progress.next <= last:
         if not _try_send_append(raft, member, progress, send_if_empty=False):
@@ -369,9 +371,10 @@ def _go_on(raft: RaftState, member: int, progress: Progress) -> None:
 
 
 def _acknowledged_beyond(raft: RaftState, message: Message, progress: Progress) -> NoReturn:
-    """A follower holds as committed what this log never had: a majority has lost it.
+    """Raise PeerLogDiverged for a follower that has committed entries beyond the leader's log.
 
-    It counts for nothing. The next append tells it, because that begins at the end of this log.
+    A majority has lost those entries, so the acknowledgement is not counted. The follower detects
+    the conflict from the next append, which starts at the end of the leader's log.
     """
     last = raft.log.last
     if message.from_ == raft.id:
@@ -402,11 +405,12 @@ def _append_refused(raft: RaftState, message: Message, progress: Progress) -> No
 
 
 def _forget_acknowledgement(raft: RaftState, member: int, progress: Progress) -> None:
-    """A follower refuses what it had acknowledged: its disk may be an older copy.
+    """Reset ``match`` for a follower that rejects entries that it had acknowledged.
 
-    So that must not count for a majority any more. If it was committed the follower learns that it
-    has lost it, by a heartbeat as it would have got anyway; otherwise it gets the entries again. A
-    refusal that was only late does no harm: the follower acknowledges once more.
+    Its disk may have been restored from an older copy, so the acknowledgement must no longer count
+    toward a quorum. If the entries were committed, a regular heartbeat makes the follower detect
+    the loss. Otherwise the entries are sent again. A rejection that was merely delayed is harmless,
+    because the follower acknowledges again.
     """
     raft.messages.append(
         Message(
@@ -435,7 +439,7 @@ def _heartbeat_answered(raft: RaftState, message: Message) -> None:
 
 
 def snapshot_reported(raft: RaftState, member: int, ok: bool) -> None:
-    """Go on after a snapshot was sent, or could not be."""
+    """Resume probing a follower after sending it a snapshot has succeeded or failed."""
     progress = raft.progress.get(member)
     if progress is None or progress.state is not _SNAPSHOT:
         return
@@ -448,7 +452,7 @@ def snapshot_reported(raft: RaftState, member: int, ok: bool) -> None:
 
 
 def unreachable(raft: RaftState, member: int) -> None:
-    """Stop streaming to a member to which messages were lost."""
+    """Switch a follower back to probing after messages to it were lost."""
     progress = raft.progress.get(member)
     if progress is None:
         return
@@ -458,7 +462,7 @@ def unreachable(raft: RaftState, member: int) -> None:
 
 
 def check_quorum(raft: RaftState) -> None:
-    """Step down if a quorum has been silent for an election timeout (dissertation 6.2)."""
+    """Step down unless a quorum was active in the last election timeout (dissertation 6.2)."""
     progress = raft.progress
     active = {member: each.recent_active for member, each in progress.items()}
     if raft.configuration.voters.vote_result(active) is not VoteResult.WON:
@@ -469,13 +473,13 @@ def check_quorum(raft: RaftState) -> None:
             each.recent_active = False
 
 
-# --- handing over -----------------------------------------------------------------------------
+# --- leadership transfer --------------------------------------------------------------------------
 def _transfer(raft: RaftState, message: Message) -> None:
     transfer_to(raft, message.from_)
 
 
 def transfer_to(raft: RaftState, target: int) -> None:
-    """Bring the successor up to date and tell it to campaign (dissertation 3.10)."""
+    """Bring ``target`` up to date, then make it start an election (dissertation 3.10)."""
     progress = raft.progress.get(target)
     if progress is None:
         return
@@ -494,7 +498,7 @@ def transfer_to(raft: RaftState, target: int) -> None:
         raft.note("ignored transfer", to=target, reason=reason)
         return
     raft.note("starts to transfer leadership", to=target)
-    # The transfer is given up after one election timeout.
+    # The transfer is aborted after one election timeout.
     raft.election_elapsed = 0
     raft.lead_transferee = target
     if progress.match == raft.log.last:
@@ -512,16 +516,17 @@ def _send_timeout_now(raft: RaftState, to: int, *, at_once: bool) -> None:
 
 
 def _read_index(raft: RaftState, message: Message) -> None:
-    """Answer with the commit index once it is certain that no later leader has committed more.
+    """Respond with the commit index once it is certain that no newer leader has committed more.
 
-    Before the first commit of its own term a leader's commit index may lag behind what earlier
+    Before the first commit of its own term, a leader's commit index may be lower than what earlier
     leaders acknowledged (dissertation 6.4 step 1), even if it is the only voter.
     """
     reason = ""
     if len(raft.pending_reads) + len(raft.postponed_reads) >= raft.config.max_pending_reads:
         reason = "too many reads wait"
     elif message.from_ in raft.disowned:
-        reason = f"{message.from_} would read another history"  # older versions do not notice
+        # Older versions do not detect this themselves.
+        reason = f"{message.from_} would read another history"
     if reason:
         raft.note("dropping index reading msg", reason=reason)
         return
@@ -573,7 +578,7 @@ def _answer_read(raft: RaftState, request: Message, index: int) -> None:
 
 
 def _second_leader(raft: RaftState, _message: Message) -> NoReturn:
-    """Answer nobody who leads this term too: who votes once follows one of the two."""
+    """Reject a message from a second leader of this term, which requires a member to vote twice."""
     raise ForeignLog(second_leader(raft.term, raft.id))
 
 
@@ -588,4 +593,4 @@ LEADER_HANDLERS: Final = {
     MessageKind.READ_INDEX: _read_index,
     MessageKind.TRANSFER_LEADER: _transfer,
 }
-"""What a leader does with messages of its own term."""
+"""The handlers of a leader for messages of its own term."""

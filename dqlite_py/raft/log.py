@@ -1,4 +1,4 @@
-"""The whole log of one member: the stable part behind a LogReader, and the tail not yet durable."""
+"""The Raft log of one member: the stable part in a ``LogReader``, and the unstable tail in memory."""
 
 from __future__ import annotations
 
@@ -19,21 +19,22 @@ _SCAN_BYTES = 1 << 20
 
 
 def _silent(_what: str, **_facts: object) -> None:
-    """Trace nothing."""
+    """Discard a trace event."""
 
 
 class RaftLog:
-    """Positions in the log and the rules that move them.
+    """The entries of a member's log, and its commit and apply positions.
 
-    Invariant: applied <= applying <= committed <= last. ``applying`` is what has been handed to
-    the application; ``applied`` is what it reported done. ``committed`` never falls and nothing at
-    or below it is ever replaced. ``last`` and ``last_term`` are of the last entry, durable or not.
+    Invariant: applied <= applying <= committed <= last. ``applying`` is the last index handed to
+    the application, and ``applied`` the last one that it reported as done. ``committed`` never
+    decreases, and no entry at or below it is ever replaced. ``last`` and ``last_term`` describe the
+    last entry, whether or not it is durable.
 
-    ``unstable`` holds the entries from ``offset`` on, perhaps behind a received ``snapshot``. What
-    has been handed out for writing lies before ``offset_in_progress``: it is not handed out again,
-    and forgotten only when its write is reported. Entries may have been replaced while an older
-    write for the same index is under way, so a report counts only if the term matches too (an
-    "ABA" race otherwise loses the newer entry).
+    ``unstable`` has the entries from ``offset`` on, which may follow a received ``snapshot``.
+    Entries before ``offset_in_progress`` have been handed out for writing. They are not handed out
+    again, and stay in memory until their write is reported. An entry can be replaced while an older
+    write for the same index is in progress, so a report counts only if the term matches too.
+    Otherwise this ABA race would lose the newer entry.
     """
 
     def __init__(
@@ -56,19 +57,19 @@ class RaftLog:
         self._applying_paused = False
         self._note = note
 
-    # --- what is where ------------------------------------------------------------------------
+    # --- lookups ----------------------------------------------------------------------------------
     def first_index(self) -> int:
         """Return the first index whose entry is available."""
         return self.storage.first_index() if self.snapshot is None else self.offset
 
     def last_index(self) -> int:
-        """Return the last index."""
+        """Return the index of the last entry, whether or not it is durable."""
         return self.last
 
     def term(self, index: int) -> int:
-        """Return the term at ``index``.
+        """Return the term of the entry at ``index``.
 
-        Raises Compacted before ``first_index() - 1`` and Unavailable after ``last``.
+        Raises LogCompacted before ``first_index() - 1``, and EntryUnavailable after ``last``.
         """
         if index == self.last:
             return self.last_term
@@ -83,14 +84,14 @@ class RaftLog:
         return self.snapshot.term
 
     def term_or_zero(self, index: int) -> int:
-        """Return the term at ``index``, 0 where the log has none."""
+        """Return the term of the entry at ``index``, or 0 if the log does not have it."""
         try:
             return self.term(index)
         except (Compacted, Unavailable):
             return 0
 
     def matches(self, index: int, term: int) -> bool:
-        """Tell whether the log has an entry of ``term`` at ``index`` (log matching, 3.5)."""
+        """Return whether the log has an entry of ``term`` at ``index`` (dissertation 3.5)."""
         if index == self.last:
             return term == self.last_term
         try:
@@ -99,14 +100,17 @@ class RaftLog:
             return False
 
     def is_up_to_date(self, index: int, term: int) -> bool:
-        """Tell whether a log that ends at (index, term) has all this one has (3.6.1)."""
+        """Return whether a log ending at (index, term) is at least as up to date as this one.
+
+        See dissertation section 3.6.1.
+        """
         return (term, index) >= (self.last_term, self.last)
 
     def contradicts(self, index: int, term: int) -> bool:
-        """Tell whether a log with an entry of ``term`` at ``index`` lacks what is committed here.
+        """Return whether an entry of ``term`` at ``index`` conflicts with the committed entries.
 
-        Of entries that were compacted only the last one's term is known. Terms never fall along a
-        log, so that a later one before it tells as well.
+        Of the compacted entries, only the term of the last one is known. Terms never decrease along
+        a log, so a higher term at an earlier index is also a conflict.
         """
         if index > self.committed:
             return False
@@ -116,8 +120,8 @@ class RaftLog:
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
         """Return the last (index, term) at or before ``index`` whose term is at most ``term``.
 
-        A leader that probes there, or a follower that suggests it, skips a whole conflicting term
-        in one round trip. The term is 0 where the log does not know it.
+        A leader that probes at this position, or a follower that suggests it, skips a whole
+        conflicting term in one round trip. The returned term is 0 if it is unknown.
         """
         while index > 0:
             try:
@@ -130,14 +134,18 @@ class RaftLog:
         return 0, 0
 
     def entries(self, lo: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Return the entries from ``lo`` to the end within ``max_bytes``, at least one if any.
+        """Return the entries from ``lo`` on that fit in ``max_bytes``, but at least one if any
+        exist.
 
-        Raises Compacted.
+        Raises LogCompacted.
         """
         return self.slice(lo, self.last + 1, max_bytes) if lo <= self.last else ()
 
     def slice(self, lo: int, hi: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Return the entries in [lo, hi) within ``max_bytes``, at least one; raises Compacted."""
+        """Return the entries in [lo, hi) that fit in ``max_bytes``, but at least one.
+
+        Raises LogCompacted.
+        """
         offset = self.offset
         if lo >= offset:
             return tuple(limit_size(self.unstable[lo - offset : hi - offset], max_bytes))
@@ -154,11 +162,11 @@ class RaftLog:
         """Return the newest snapshot for member ``to``; raises SnapshotTemporarilyUnavailable."""
         return self.snapshot or self.storage.snapshot(to)
 
-    # --- growing ------------------------------------------------------------------------------
+    # --- appending --------------------------------------------------------------------------------
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append ``entries``, replacing what stands at and after the first one's index.
+        """Append ``entries``, replacing any existing entries from the first one's index on.
 
-        Raises InvariantBroken if that is at or below the commit index, or leaves a gap.
+        Raises RaftInvariantBroken if that index is at or below the commit index, or leaves a gap.
         """
         start = entries[0].index
         if start <= self.committed:
@@ -182,16 +190,17 @@ class RaftLog:
     def try_append(
         self, index: int, term: int, entries: tuple[Entry, ...], commit: int
     ) -> int | None:
-        """Take a leader's append that builds on (index, term); return the last index it covers.
+        """Append a leader's entries that follow (index, term), and return the index of the last
+        one.
 
-        Returns None if the log does not contain that position. Entries already present stay; only
-        from the first conflict on are they replaced (dissertation figure 3.1, AppendEntries 3-5).
-        Raises InvariantBroken if the conflict is at or below the commit index.
+        Returns None if the log has no entry of ``term`` at ``index``. Existing entries are replaced
+        only from the first conflict on (dissertation figure 3.1, AppendEntries 3-5). Raises
+        RaftInvariantBroken if the conflict is at or below the commit index.
         """
         if not self.matches(index, term):
             return None
         last_new = index + len(entries)
-        if index == self.last:  # mostly
+        if index == self.last:  # the common case
             if entries:
                 self.append(entries)
         else:
@@ -203,7 +212,7 @@ class RaftLog:
         return last_new
 
     def _count_known(self, entries: tuple[Entry, ...]) -> int:
-        """Return how many of the first of ``entries`` are in the log."""
+        """Return the length of the prefix of ``entries`` that is already in the log."""
         for count, entry in enumerate(entries):
             if not self.matches(entry.index, entry.term):
                 if entry.index <= self.last:
@@ -213,7 +222,7 @@ class RaftLog:
         return len(entries)
 
     def commit_to(self, index: int) -> None:
-        """Raise the commit index; raises InvariantBroken if the log does not reach that far."""
+        """Advance the commit index. Raises RaftInvariantBroken if ``index`` is beyond the log."""
         if index > self.last:
             raise InvariantBroken(
                 f"commit index {index} is beyond the last index {self.last}: log lost?"
@@ -232,7 +241,7 @@ class RaftLog:
 
     # --- writing ------------------------------------------------------------------------------
     def begin_write(self) -> tuple[tuple[Entry, ...], Snapshot | None]:
-        """Return the entries, and the snapshot, that no write has been started for: now it is."""
+        """Return the entries and snapshot that still need writing, and mark them as in progress."""
         entries: tuple[Entry, ...] = ()
         if self.last >= self.offset_in_progress:
             entries = tuple(self.unstable[self.offset_in_progress - self.offset :])
@@ -243,7 +252,7 @@ class RaftLog:
         return entries, self.snapshot
 
     def stable_to(self, index: int, term: int) -> None:
-        """Forget unstable entries up to ``index`` if the one there still has ``term``."""
+        """Drop the unstable entries up to ``index``, if the entry there still has ``term``."""
         count = index + 1 - self.offset
         unstable = self.unstable
         held_term = unstable[count - 1].term if 0 < count <= len(unstable) else 0
@@ -256,29 +265,32 @@ class RaftLog:
         self.offset_in_progress = max(self.offset_in_progress, self.offset)
 
     def stable_snapshot_to(self, index: int) -> None:
-        """Forget the snapshot if it is the one at ``index``."""
+        """Drop the unstable snapshot if it is the one at ``index``."""
         if self.snapshot is not None and self.snapshot.index == index:
             self.snapshot = None
             self.snapshot_in_progress = False
 
     # --- applying -----------------------------------------------------------------------------
     def max_appliable(self, allow_unstable: bool) -> int:
-        """Return the last committed index, of what is stable here unless ``allow_unstable``."""
+        """Return the last index that may be applied: committed, and stable unless allowed not to
+        be.
+        """
         return self.committed if allow_unstable else min(self.committed, self.offset - 1)
 
     def has_next_committed(self, allow_unstable: bool) -> bool:
-        """Tell whether ``next_committed`` would return entries."""
+        """Return whether ``next_committed`` would return entries."""
         return (
-            self.applying < self.committed  # mostly not, and the rest takes longer
+            self.applying < self.committed  # usually false, and cheaper than the other conditions
             and self.applying < self.max_appliable(allow_unstable)
             and not self._applying_paused
             and self.snapshot is None
         )
 
     def next_committed(self, allow_unstable: bool) -> tuple[Entry, ...]:
-        """Hand out the committed entries to apply next, within the limit on what is being applied.
+        """Return the next committed entries to apply, within the limit on bytes being applied.
 
-        Entries that are not stable here yet are held back unless ``allow_unstable``.
+        Entries that are not yet stable on this member are held back unless ``allow_unstable`` is
+        set.
         """
         limit = self.max_appliable(allow_unstable)
         if self._applying_paused or self.snapshot is not None or self.applying >= limit:
@@ -293,9 +305,10 @@ class RaftLog:
         return entries
 
     def applied_to(self, index: int, done_bytes: int) -> None:
-        """Note that the application has applied up to ``index``, freeing ``done_bytes``.
+        """Record that the application has applied up to ``index``, which frees ``done_bytes``.
 
-        Raises InvariantBroken if that goes back or past the commit index.
+        Raises RaftInvariantBroken if ``index`` is below the applied index or above the commit
+        index.
         """
         if not self.applied <= index <= self.committed:
             raise InvariantBroken(
@@ -307,7 +320,7 @@ class RaftLog:
         self._applying_paused = self._applying_bytes >= self._max_applying_bytes
 
     def has_unapplied_conf_change(self) -> bool:
-        """Tell whether a membership change is committed but not applied."""
+        """Return whether a membership change is committed but not applied."""
         lo, hi = self.applied + 1, self.committed + 1
         if self.snapshot is not None:
             lo = max(lo, self.snapshot.index + 1)

@@ -13,16 +13,16 @@ from typing import Final, NamedTuple, TypeVar, dataclass_transform
 from dqlite_py.records import dataclass
 
 LOCAL_APPEND_THREAD: Final = (1 << 64) - 1
-"""Pseudo member id: messages to it are written to the log by whoever owns the storage."""
+"""A pseudo member ID. The application writes the content of messages to it to the log."""
 
 LOCAL_APPLY_THREAD: Final = (1 << 64) - 2
-"""Pseudo member id: messages to it carry committed entries for the state machine."""
+"""A pseudo member ID. Messages to it carry committed entries for the state machine."""
 
 NO_LIMIT: Final = (1 << 62) - 1
 """A size in bytes that no log reaches."""
 
 ENTRY_OVERHEAD_BYTES: Final = 16
-"""What an entry counts besides its data where sizes are limited."""
+"""The bytes that each entry counts toward size limits in addition to its data."""
 
 _C = TypeVar("_C")
 
@@ -38,7 +38,7 @@ def _value(cls: type[_C]) -> type[_C]:
 
 
 class EntryKind(IntEnum):
-    """How the state machine must read an entry's data."""
+    """The type of a log entry: application data or a membership change."""
 
     NORMAL = 0
     CONF_CHANGE = 1
@@ -47,7 +47,7 @@ class EntryKind(IntEnum):
 
 @_value
 class Entry:
-    """One position of the replicated log."""
+    """One entry of the replicated log."""
 
     term: int
     index: int
@@ -56,9 +56,9 @@ class Entry:
 
 
 class HardState(NamedTuple):
-    """What must survive a crash besides the entries (dissertation figure 3.1).
+    """The Raft state that must survive a crash in addition to the log (dissertation figure 3.1).
 
-    ``commit`` may lag behind on disk; ``term`` and ``vote`` may not.
+    The ``commit`` on disk may be out of date, but ``term`` and ``vote`` must not be.
     """
 
     term: int = 0
@@ -67,7 +67,7 @@ class HardState(NamedTuple):
 
 
 class Role(IntEnum):
-    """What a member currently is."""
+    """The current Raft role of a member."""
 
     FOLLOWER = 0
     CANDIDATE = 1
@@ -77,19 +77,18 @@ class Role(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class SoftState:
-    """State that is worth telling the application but need not be stored."""
+    """The current leader and role, which are reported to the application but not stored."""
 
     leader_id: int = 0
     role: Role = Role.FOLLOWER
 
 
 class ConfState(NamedTuple):
-    """A membership configuration (dissertation chapter 4), every tuple ascending.
+    """The stored form of a membership configuration (dissertation chapter 4). All IDs are sorted.
 
-    It is stored and sent as this tuple: a field more is a new format.
-
-    ``voters_outgoing`` is the old half of a joint configuration and empty otherwise.
-    ``learners_next`` are outgoing voters that become learners when the joint configuration ends.
+    It is stored and sent as this tuple, so adding a field changes the format. ``voters_outgoing``
+    has the old voters of a joint configuration, and is otherwise empty. ``learners_next`` are
+    outgoing voters that become learners when the joint configuration ends.
     """
 
     voters: tuple[int, ...] = ()
@@ -101,7 +100,7 @@ class ConfState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state after applying the entry at ``index``; ``data`` belongs to the application."""
+    """The state after applying the entry at ``index``. ``data`` is opaque to the Raft core."""
 
     index: int
     term: int
@@ -122,7 +121,7 @@ class ReadState:
 
 
 class MessageKind(IntEnum):
-    """What a message asks or answers. The numbers are stable: they go over the wire."""
+    """The type of a Raft message. The numbers are part of the wire format and must not change."""
 
     HUP = 0
     BEAT = 1
@@ -148,7 +147,8 @@ class MessageKind(IntEnum):
     STORAGE_APPLY = 21
     STORAGE_APPLY_RESP = 22
     FORGET_LEADER = 23
-    COMMIT = 24  # not of etcd-io/raft: what an empty APP tells, without an answer
+    # Not in etcd-io/raft: announces a commit index like an empty APP, but has no response.
+    COMMIT = 24
 
 
 LOCAL_KINDS: Final = frozenset(
@@ -164,7 +164,7 @@ LOCAL_KINDS: Final = frozenset(
         MessageKind.STORAGE_APPLY_RESP,
     }
 )
-"""Kinds that never cross the network."""
+"""The message kinds that never cross the network."""
 
 RESPONSE_KINDS: Final = frozenset(
     {
@@ -178,7 +178,7 @@ RESPONSE_KINDS: Final = frozenset(
         MessageKind.STORAGE_APPLY_RESP,
     }
 )
-"""Kinds that are ignored when they come from outside the configuration."""
+"""The message kinds that are ignored when the sender is not in the configuration."""
 
 
 TERMED_KINDS: Final = frozenset(
@@ -196,20 +196,21 @@ TERMED_KINDS: Final = frozenset(
         MessageKind.PRE_VOTE,
     }
 )
-"""Kinds that mean nothing without their sender's term; term 0 would pass every check of terms."""
+"""The message kinds that must carry the sender's term, because term 0 would bypass term checks."""
 
 
 @_value
 class Message:
-    """Everything members, and the core and its storage, say to each other.
+    """A message between Raft members, or between the Raft core and its storage.
 
-    Every message between members carries its sender's ``term``, except forwarded PROP and
-    READ_INDEX, which have 0 and are judged by the leader's current term. ``log_term`` and
-    ``index`` name the log position the message is about. A HEARTBEAT with ``reject`` wants no
-    answer; members of earlier versions give one. A STORAGE_APPEND with ``term`` 0 carries
-    no hard state; otherwise ``term``, ``vote`` and ``commit`` are the hard state to store.
-    ``responses`` of a storage message are to be delivered (to this or to other members) only
-    once its content is durable, respectively applied.
+    Messages between members carry the sender's ``term``. The exceptions are forwarded PROP and
+    READ_INDEX messages, which have term 0 and are handled in the leader's current term.
+    ``log_term`` and ``index`` identify the log position that the message refers to. A HEARTBEAT
+    with ``reject`` set requests no response, although older versions still send one.
+
+    A STORAGE_APPEND with ``term`` 0 carries no hard state; otherwise ``term``, ``vote`` and
+    ``commit`` are the hard state to store. The ``responses`` of a storage message must be
+    delivered, to this member or to others, only after its content is durable or applied.
     """
 
     kind: MessageKind
@@ -229,12 +230,12 @@ class Message:
 
     @property
     def hard_state(self) -> HardState | None:
-        """The hard state that a STORAGE_APPEND asks to store, None if it brings none."""
+        """The hard state that a STORAGE_APPEND message asks to store, or None if it has none."""
         return HardState(self.term, self.vote, self.commit) if self.term else None
 
 
 def payload_bytes(entries: Sequence[Entry]) -> int:
-    """Return the length of all entries' data."""
+    """Return the total length of the entries' data."""
     total = 0
     for entry in entries:
         total += len(entry.data)
@@ -242,5 +243,5 @@ def payload_bytes(entries: Sequence[Entry]) -> int:
 
 
 def size_bytes(entries: Sequence[Entry]) -> int:
-    """Return what the entries count where sizes are limited."""
+    """Return the size of the entries for size limits: their data plus a fixed overhead each."""
     return payload_bytes(entries) + ENTRY_OVERHEAD_BYTES * len(entries)

@@ -1,4 +1,4 @@
-"""What a leader knows about each follower, and how much it may send it."""
+"""The leader's replication progress and flow control for each follower."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from dqlite_py.raft.messages import Entry
 
 
 class ProgressState(IntEnum):
-    """How a follower is being brought up to date (see DESIGN.md for the diagram).
+    """The way in which the leader replicates to a follower. DESIGN.md has a diagram.
 
-    PROBE: at most one append per heartbeat until its log's end is known. REPLICATE: appends are
-    streamed optimistically. SNAPSHOT: nothing is sent until the snapshot is settled.
+    In PROBE, it sends at most one append per heartbeat until the end of the follower's log is
+    known. In REPLICATE, it streams appends optimistically. In SNAPSHOT, it sends no appends until
+    the snapshot has succeeded or failed.
     """
 
     PROBE = 0
@@ -22,12 +23,14 @@ class ProgressState(IntEnum):
 
 
 class Progress:
-    """A leader's view of one member. Invariant: 0 <= match < next.
+    """The leader's replication state for one member. Invariant: 0 <= match < next.
 
-    ``match`` is acknowledged as durable there; ``next`` is sent next; ``sent_commit`` is the
-    highest commit index sent. ``recent_active`` is cleared at every quorum check. The window holds
-    the last index and the size of each streamed append that is not acknowledged; while it is
-    ``full``, by number or by size (0: no such limit), no further entries may be sent.
+    ``match`` is the last index that the member acknowledged as durable, ``next`` is the next index
+    to send, and ``sent_commit`` is the highest commit index sent. ``recent_active`` is cleared at
+    every quorum check.
+
+    The in-flight window has the last index and the size of each unacknowledged append. While it is
+    full, by count or by size (0 means no size limit), no more entries may be sent.
     """
 
     __slots__ = (
@@ -70,7 +73,7 @@ class Progress:
         self._inflight_bytes = 0
 
     def copy(self) -> Progress:
-        """Return a copy for a changed configuration."""
+        """Return an independent copy, for use in a changed configuration."""
         twin = Progress(self.match, self.next, self._max_messages, self._max_bytes)
         for name in self.__slots__:
             setattr(twin, name, getattr(self, name))
@@ -85,26 +88,26 @@ class Progress:
         self._inflight_bytes = 0
 
     def become_probe(self) -> None:
-        """Look for the follower's log end again, after a snapshot from just behind it."""
+        """Enter the PROBE state, starting after the pending snapshot or else after ``match``."""
         pending = self.pending_snapshot if self.state is ProgressState.SNAPSHOT else 0
         self._enter(ProgressState.PROBE)
         self.next = max(self.match, pending) + 1
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
     def become_replicate(self) -> None:
-        """Stream appends from just behind what is acknowledged."""
+        """Enter the REPLICATE state, streaming from the entry after ``match``."""
         self._enter(ProgressState.REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
-        """Wait for the outcome of a snapshot at ``index``."""
+        """Enter the SNAPSHOT state, to wait for the outcome of the snapshot at ``index``."""
         self._enter(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self.next = index + 1
         self.sent_commit = index
 
     def sent(self, entries: Sequence[Entry], commit: int) -> None:
-        """Note that an append was sent."""
+        """Record that an append with ``entries`` and the commit index ``commit`` was sent."""
         self.sent_commit = commit
         if self.state is not ProgressState.REPLICATE:
             self.flow_paused = self.flow_paused or bool(entries)
@@ -122,7 +125,7 @@ class Progress:
         self.flow_paused = self.full
 
     def acknowledged(self, index: int) -> bool:
-        """Raise ``match`` to ``index``; return False if that is no news."""
+        """Advance ``match`` to ``index``. Return False if it was already that high."""
         if index <= self.match:
             return False
         self.match = index
@@ -139,9 +142,10 @@ class Progress:
         return True
 
     def rejected(self, index: int, hint: int) -> bool:
-        """Step ``next`` back after an append on ``index`` was refused.
+        """Decrease ``next`` after the follower rejected an append that follows ``index``.
 
-        ``hint`` is where the logs may agree. Returns False if the refusal is out of date.
+        ``hint`` is the last index at which the logs may agree. Returns False if the rejection is
+        stale.
         """
         if self.state is ProgressState.REPLICATE:
             if index <= self.match:
@@ -156,11 +160,11 @@ class Progress:
         return True
 
     def can_bump_commit(self, index: int) -> bool:
-        """Tell whether an empty append would teach the follower a higher commit index."""
+        """Return whether an empty append would advance the follower's commit index."""
         return index > self.sent_commit and self.sent_commit < self.next - 1
 
     def is_paused(self) -> bool:
-        """Tell whether nothing may be sent now."""
+        """Return whether sending appends to this follower is paused."""
         return self.flow_paused or self.state is ProgressState.SNAPSHOT
 
     def __str__(self) -> str:

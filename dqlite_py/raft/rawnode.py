@@ -1,7 +1,7 @@
-"""One Raft member: its state, its roles, and the door to it.
+"""``RawNode``, the interface between the Raft core and the application.
 
-Feed it time, messages and proposals; take out work. The functions of ``election``, ``follower`` and
-``leader`` are what it does in each role.
+The application passes in ticks, messages and proposals, and takes out ``Ready`` batches of work.
+The modules ``election``, ``follower`` and ``leader`` implement the roles.
 """
 
 from __future__ import annotations
@@ -66,17 +66,17 @@ _Handlers = dict[MessageKind, Callable[["RawNode", Message], None]]
 
 
 class Ready(NamedTuple):
-    """Work for the owner of a RawNode. DESIGN.md states the whole ordering contract.
+    """A batch of work for the application. DESIGN.md has the complete ordering contract.
 
     With synchronous storage: make ``snapshot``, ``entries`` and ``hard_state`` durable (fsync if
-    ``must_sync``), then send ``messages``, apply ``committed_entries``, call ``advance``.
+    ``must_sync``), then send ``messages``, apply ``committed_entries`` and call ``advance``.
 
-    With asynchronous storage: every write and every application is a message to
-    LOCAL_APPEND_THREAD or LOCAL_APPLY_THREAD among ``messages``; the other fields repeat their
-    content for information. Messages to other members may be sent at once. Each pseudo thread
-    handles its messages in order and delivers their ``responses`` when done.
+    With asynchronous storage: ``messages`` includes the writes, addressed to LOCAL_APPEND_THREAD,
+    and the entries to apply, addressed to LOCAL_APPLY_THREAD. The other fields only repeat their
+    content. Messages to other members may be sent immediately. Each pseudo thread handles its
+    messages in order, and then delivers their ``responses``.
 
-    ``soft_state`` and ``hard_state`` are None when unchanged.
+    ``soft_state`` and ``hard_state`` are None if they are unchanged.
     """
 
     soft_state: SoftState | None
@@ -100,7 +100,7 @@ class RawNode(RaftState):
         self._steps_on_advance: list[Message] = []
         self._outstanding: Ready | None = None
 
-    # --- for the owner ------------------------------------------------------------------------
+    # --- interface for the application ------------------------------------------------------------
     @property
     def commit(self) -> int:
         """The last index known to be committed."""
@@ -108,24 +108,24 @@ class RawNode(RaftState):
 
     @property
     def stable_commit(self) -> int:
-        """The last index known to be committed and reported stable here: it may be applied."""
+        """The last index that is both committed and stable on this member, so it may be applied."""
         return min(self.log.committed, self.log.offset - 1)
 
     @property
     def applied(self) -> int:
-        """The last index reported applied."""
+        """The last index that the application has reported as applied."""
         return self.log.applied
 
     @property
     def last_index(self) -> int:
-        """The last index of the log, durable or not."""
+        """The index of the last log entry, whether or not it is durable."""
         return self.log.last
 
     @property
     def has_pending_conf_change(self) -> bool:
-        """Whether, as leader, the log may hold a membership change that is not applied yet.
+        """Whether this member is the leader and its log may have an unapplied membership change.
 
-        While it does, another one would be replaced by an empty entry.
+        While this is true, another proposed change would be replaced with an empty entry.
         """
         return self.role is Role.LEADER and self.pending_conf_index > self.log.applied
 
@@ -136,15 +136,15 @@ class RawNode(RaftState):
 
     @property
     def has_unstable_snapshot(self) -> bool:
-        """Whether a received snapshot was taken over and is not yet reported stable."""
+        """Whether a received snapshot was accepted but is not yet reported as stable."""
         return self.log.snapshot is not None
 
     def tick(self, term_floor: int = 0) -> None:
-        """Let one unit of time pass.
+        """Advance the logical clock by one tick.
 
-        ``term_floor`` is a number that grows faster than elections come, whatever disks forget:
-        the seconds of the wall clock. An election takes no earlier term if one of its voters may
-        have forgotten a vote, because an older copy of its disk was put back.
+        ``term_floor`` must grow faster than elections occur and must not depend on any disk; the
+        server passes the wall clock in seconds. If a voter may have lost a vote because its disk
+        was restored from an older copy, the election uses a term of at least ``term_floor``.
         """
         self.term_floor = term_floor
         self.election_elapsed += 1
@@ -155,11 +155,11 @@ class RawNode(RaftState):
             self.campaign()
 
     def hasten_first_election(self) -> None:
-        """Wait an election timeout less for a leader that was not heard from since the start.
+        """Campaign about one election timeout sooner if no leader was heard from since startup.
 
-        To be called once a majority is connected: a leader there would tell within a tick or two,
-        and its lease keeps others from voting for this member (etcd behaviour). Terms stay behind
-        ``term_floor``, which has to grow faster.
+        Call this once a majority is connected. An existing leader would make contact within a tick
+        or two, and its lease prevents others from voting for this member (as in etcd). It has no
+        effect once the term has reached ``term_floor``, which must grow faster than terms do.
         """
         config = self.config
         is_first = not self.has_heard_leader and self.role is Role.FOLLOWER
@@ -185,10 +185,10 @@ class RawNode(RaftState):
             broadcast_heartbeat(self)
 
     def fit(self, election_tick: int, *, answers_are_quick: bool) -> None:
-        """Adapt to how far away a majority is, which the owner measures. Safety rests on neither.
+        """Adapt the timing to the measured latency to a majority. Neither value affects safety.
 
-        ``election_tick`` takes the place of the one in the settings. ``answers_are_quick`` tells
-        that they are here within a tick: a leader then wants none that would be no news.
+        ``election_tick`` replaces the configured value. ``is_low_latency`` means that responses
+        arrive within one tick; a leader then does not request redundant heartbeat responses.
         """
         self.answers_are_quick = answers_are_quick
         if election_tick != self.election_tick:
@@ -196,22 +196,22 @@ class RawNode(RaftState):
             self._draw_election_timeout()
 
     def campaign(self) -> None:
-        """Start an election now, if this member may."""
+        """Start an election now, if this member is eligible."""
         start_election(self, Campaign.PRE_ELECTION if self.config.pre_vote else Campaign.ELECTION)
 
     def propose(self, datas: Sequence[bytes]) -> None:
-        """Propose one entry for each of ``datas``, all or none, in this order.
+        """Propose one entry for each of ``payloads``, atomically and in this order.
 
-        On the leader they are appended before this returns; on a follower they are forwarded and
-        may be lost. Raises ProposalDropped if they certainly have no effect.
+        A leader appends them before this call returns. A follower forwards them, and they may be
+        lost. Raises ProposalDropped if the proposal certainly has no effect.
         """
         self._propose(tuple([Entry(0, 0, _NORMAL, data) for data in datas]))
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2) -> None:
-        """Propose a membership change; it takes effect by ``apply_conf_change`` once committed.
+        """Propose a membership change. Once committed, it takes effect with ``apply_conf_change``.
 
-        If another one may be unapplied, or it does not fit a joint configuration, an empty entry
-        is appended instead. Raises ProposalDropped if nothing was appended.
+        If another change may be unapplied, or this one is invalid for the current configuration, an
+        empty entry is appended instead. Raises ProposalDropped if nothing was appended.
         """
         self._propose((Entry(0, 0, *encode_conf_change(change)),))
 
@@ -224,14 +224,16 @@ class RawNode(RaftState):
     def step(self, message: Message) -> None:
         """Handle a message from another member or from this member's storage.
 
-        Raises LocalMessage for what must not come from another member (a local kind, or term 0
-        where every member sends its term), PeerNotFound for an answer from outside the
-        configuration, or (ForeignLog) of a member with another past, ProposalDropped for a
-        forwarded proposal without effect, OutOfStep if this member's disk is not of one piece with
-        the cluster's, InvariantBroken if continuing would be unsafe.
+        The term rules apply first (dissertation 3.3), then the handler of the current role.
+        Messages with term 0 come from this process, or are handled in the leader's current term.
+        Raises:
 
-        Order: rules about terms first (dissertation 3.3), then the role. Messages with term 0 come
-        from this process or are judged by the leader.
+        - LocalMessageFromPeer for a local message kind, or a missing term, from another member.
+        - PeerNotFound for a response from outside the configuration.
+        - PeerLogDiverged for a message from a member with a different history.
+        - ProposalDropped for a forwarded proposal that has no effect.
+        - HistoryDiverged if this member's log is inconsistent with the cluster's history.
+        - RaftInvariantBroken if continuing would be unsafe.
         """
         kind, sender, term = message.kind, message.from_, message.term
         if sender not in (LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD):
@@ -262,44 +264,44 @@ class RawNode(RaftState):
             handler(self, message)
 
     def read_index(self, context: bytes) -> None:
-        """Ask for a linearizable read point; a ReadState with ``context`` may follow.
+        """Request an index for a linearizable read. The result is a ReadState with ``context``.
 
-        It may also be lost, like any message, or be answered twice: choose a new ``context`` for
-        each attempt. Source: Raft dissertation section 6.4.
+        Like any message, the request may be lost or get two responses, so use a new ``context`` for
+        each attempt. See dissertation section 6.4.
         """
         self._handle(Message(MessageKind.READ_INDEX, from_=self.id, context=context))
 
     def report_unreachable(self, member_id: int) -> None:
-        """Tell that the latest messages to ``member_id`` were not delivered."""
+        """Report that the latest messages to ``member_id`` were not delivered."""
         if self.role is Role.LEADER:
             unreachable(self, member_id)
 
     def report_snapshot(self, member_id: int, ok: bool) -> None:
-        """Tell how sending a snapshot to ``member_id`` ended; until then it gets nothing else."""
+        """Report the outcome of sending a snapshot. Appends to the member are paused until then."""
         if self.role is Role.LEADER:
             snapshot_reported(self, member_id, ok)
 
     def transfer_leader(self, member_id: int) -> None:
-        """Ask the leader to hand over to ``member_id``; given up after an election timeout."""
+        """Request a leadership transfer to ``member_id``. It is aborted after an election timeout."""
         self._handle(Message(MessageKind.TRANSFER_LEADER, from_=member_id))
 
     def forget_leader(self) -> None:
-        """As follower, forget the leader, so that pre-votes for others can be granted at once."""
+        """As a follower, forget the current leader, so that pre-votes can be granted immediately."""
         self._handle(Message(MessageKind.FORGET_LEADER))
 
-    # --- work for the owner -------------------------------------------------------------------
+    # --- work for the application -----------------------------------------------------------------
     def commit_news(self) -> list[Message]:
-        """Return, as leader, what tells the commit index to the followers that do not know it.
+        """As leader, return COMMIT messages for the followers that do not know the commit index.
 
-        The messages may leave at once. For ``Config.commit_told_when_asked``.
+        They may be sent immediately. This is needed only with ``RaftConfig.defer_commit_notices``.
         """
         return commit_news(self) if self.role is Role.LEADER else []
 
     def take_appends(self) -> list[Message]:
-        """Take out, before ``ready``, the messages that may leave now if all of them are appends.
+        """Remove and return the outgoing messages before ``ready``, if all of them are appends.
 
-        For asynchronous storage writes: followers need not wait until this member's own write is
-        prepared.
+        With asynchronous storage, this lets the leader send entries to followers before it prepares
+        its own write.
         """
         messages = self.messages
         for message in messages:
@@ -309,7 +311,7 @@ class RawNode(RaftState):
         return messages
 
     def has_ready(self) -> bool:
-        """Tell whether ``ready`` would return any work."""
+        """Return whether ``ready`` would return any work."""
         log = self.log
         return bool(
             self.messages
@@ -323,11 +325,11 @@ class RawNode(RaftState):
         )
 
     def ready(self, *, writes_first: bool = False) -> Ready:
-        """Return the work to do next; the core regards it as begun.
+        """Return the next batch of work, and mark it as in progress.
 
-        With synchronous storage ``advance`` must follow before the next call. With asynchronous
-        storage and ``writes_first`` what is committed waits for a later call while there are
-        entries to write: a leader waits for their acknowledgement, and nobody for the rest.
+        With synchronous storage, call ``advance`` before the next call. With asynchronous storage
+        and ``writes_first``, committed entries are held back for a later call while there are
+        entries to write, because the leader is waiting for those to be acknowledged.
         """
         log = self.log
         entries, snapshot = log.begin_write()
@@ -336,7 +338,7 @@ class RawNode(RaftState):
             committed = log.next_committed(not self._async)
         must_sync, hard_state, soft_state = bool(entries), None, None
         if self._hard_state != (self.term, self.vote, log.committed):
-            # A commit index may be lost: it is learned again.
+            # A commit index needs no sync: if it is lost, it is learned again.
             must_sync = must_sync or self._hard_state[:2] != (self.term, self.vote)
             self._hard_state = hard_state = HardState(self.term, self.vote, log.committed)
         if self._soft_state != (self.leader_id, self.role):
@@ -375,9 +377,9 @@ class RawNode(RaftState):
         snapshot: Snapshot | None,
         after_append: list[Message],
     ) -> Message:
-        """Return the message that asks the append thread to make all this durable.
+        """Return the STORAGE_APPEND message that makes the entries, state and snapshot durable.
 
-        ``after_append`` become its responses: they promise what it writes.
+        The messages in ``after_append`` depend on that write, so they become its responses.
         """
         if (done := self._append_response(snapshot)) is not None:
             after_append.append(done)
@@ -395,11 +397,12 @@ class RawNode(RaftState):
         )
 
     def _append_response(self, snapshot: Snapshot | None) -> Message | None:
-        """Return the report that everything handed out so far is durable, None if nothing waits.
+        """Return the message that reports all started writes as durable, or None if there are none.
 
-        It names the log's present end and carries the present term: by the time it arrives the log
-        may have moved on (see ``RaftLog``). It is attached to every write while entries are in
-        progress, also to writes without entries, so that a report ignored for its term is repeated.
+        It carries the current term and the current end of the log, because the log may change
+        before it is delivered (see ``RaftLog``). It is attached to every write while entries are in
+        progress, even to writes without entries, so that a report that was ignored for its term is
+        repeated.
         """
         log = self.log
         if not log.unstable and snapshot is None:
@@ -415,7 +418,7 @@ class RawNode(RaftState):
         )
 
     def _apply_response(self, committed: tuple[Entry, ...]) -> Message:
-        """Return the report that ``committed`` has been applied; it holds in every term."""
+        """Return the message that reports ``committed`` as applied. It is valid in any term."""
         kind = MessageKind.STORAGE_APPLY_RESP
         return Message(kind, to=self.id, from_=LOCAL_APPLY_THREAD, entries=committed)
 
@@ -426,7 +429,7 @@ class RawNode(RaftState):
         snapshot: Snapshot | None,
         committed: tuple[Entry, ...],
     ) -> None:
-        """Send what promises durability, but keep what is for this member until ``advance``."""
+        """Queue the messages that depend on the write; hold this member's own until ``advance``."""
         if self._outstanding is not None:
             raise InvariantBroken("ready called twice without advance")
         steps = self._steps_on_advance
@@ -438,10 +441,10 @@ class RawNode(RaftState):
             steps.append(self._apply_response(committed))
 
     def advance(self, ready: Ready) -> None:
-        """Tell that all work of ``ready`` is durable, respectively applied.
+        """Report that the writes of ``ready`` are durable and its committed entries are applied.
 
-        Raises InvariantBroken unless ``ready`` is what the last call returned, or with
-        asynchronous storage, which reports by messages.
+        Raises RaftInvariantBroken if ``ready`` is not the result of the last ``ready`` call, or if
+        storage is asynchronous, where completion is reported by messages.
         """
         if ready is not self._outstanding:
             raise InvariantBroken("advance does not follow its ready")
@@ -476,12 +479,12 @@ class RawNode(RaftState):
 
     # --- configurations -----------------------------------------------------------------------
     def apply_conf_change(self, change: ConfChange | ConfChangeV2, index: int = 0) -> ConfState:
-        """Put a committed membership change into effect and return the configuration after it.
+        """Apply a committed membership change, and return the resulting configuration.
 
-        Must be called for every committed membership entry, in order, before it is reported
-        applied, with the entry's ``index``: a snapshot received while older entries are still
-        being applied has already brought a later configuration, which those must not change.
-        Raises InvalidConfChange if it does not fit; the configuration is then unchanged.
+        Call this for every committed membership entry, in order, before reporting it as applied.
+        Pass the entry's ``index``: a snapshot that arrives while older entries are being applied
+        already has a later configuration, which those entries must not change. Raises
+        InvalidConfChange, and changes nothing, if the change is invalid.
         """
         if not 0 < index <= self.restored_index:
             changer = self.changer(self.configuration, self.progress)
@@ -499,17 +502,18 @@ class RawNode(RaftState):
 
     # --- terms --------------------------------------------------------------------------------
     def _accept_higher_term(self, message: Message) -> bool:
-        """Take over a later term; return False if the message must have no effect."""
+        """Move to the higher term of ``message``. Return False if the message must be ignored."""
         kind = message.kind
         is_vote = kind in (MessageKind.VOTE, MessageKind.PRE_VOTE)
         if is_vote and self._is_in_lease() and message.context != TRANSFER_CONTEXT:
-            # Someone removed or partitioned must not disturb a working leader (4.2.3).
+            # A removed or partitioned member must not disrupt a working leader (dissertation
+            # 4.2.3).
             note_vote(self, "ignored", message)
             return False
         if kind == MessageKind.PRE_VOTE:
-            return True  # a rehearsal changes no term
+            return True  # a pre-vote does not change the term
         if kind == MessageKind.PRE_VOTE_RESP and not message.reject:
-            return True  # it carries the term this member asked about
+            return True  # it carries the term that this member proposed
         self.note("received a message with higher term", message=message)
         self.become_follower(message.term, message.from_ if kind in LEADERS_MESSAGES else 0)
         return True
@@ -522,7 +526,7 @@ class RawNode(RaftState):
         )
 
     def _handle_lower_term(self, message: Message) -> None:
-        """Ignore a message of an earlier term, or tell its sender about the current one."""
+        """Ignore a message from an earlier term, or respond so that its sender learns the term."""
         kind, config = message.kind, self.config
         answer: MessageKind | None = None
         if kind == MessageKind.PRE_VOTE:
@@ -531,9 +535,9 @@ class RawNode(RaftState):
         elif kind in (MessageKind.HEARTBEAT, MessageKind.APP) and (
             config.check_quorum or config.pre_vote
         ):
-            # With pre-vote or check-quorum a member of a later term never calls an election that
-            # would tell an older leader: answer so that the leader steps down instead of this
-            # member staying cut off.
+            # With pre-vote or check-quorum, a member in a later term never starts an election that
+            # would depose an older leader. Respond so that the leader steps down; otherwise this
+            # member would stay cut off.
             answer = MessageKind.APP_RESP
         if answer is not None:
             is_vote = answer is MessageKind.PRE_VOTE_RESP
@@ -544,8 +548,8 @@ class RawNode(RaftState):
         if kind != MessageKind.STORAGE_APPEND_RESP:
             self.note("ignored a message with lower term", message=message)
             return
-        # Writes of a later term may be under way for the same indexes, so only the snapshot, which
-        # is committed whatever the term, counts.
+        # Writes of a later term may be in progress for the same indexes, so only the snapshot
+        # counts: it is committed in any term.
         if message.index:
             self.note("ignored a report with lower term", message=message)
         if message.snapshot is not None:

@@ -10,7 +10,7 @@ from dqlite_py.records import dataclass
 
 @dataclass(frozen=True, slots=True)
 class PendingRead:
-    """A request, the commit index when it arrived, and its number among this term's requests."""
+    """A ReadIndex request, the commit index when it arrived, and its sequence number in the term."""
 
     request: Message
     index: int
@@ -18,11 +18,12 @@ class PendingRead:
 
 
 class PendingReads:
-    """Requests of the current term in order of arrival, until a quorum confirms the leader.
+    """The ReadIndex requests of the current term, queued until a quorum confirms the leader.
 
-    Every heartbeat carries the number of the latest request. A follower that echoes number n
-    still followed this leader after requests up to n had arrived, so it confirms all of them. The
-    numbers need to be unique only within a term because echoes of other terms are dropped.
+    Every heartbeat carries the sequence number of the latest request. A follower that echoes number
+    n still followed this leader after the requests up to n had arrived, so it confirms all of them.
+    The numbers need to be unique only within a term, because responses from other terms are
+    dropped.
     """
 
     def __init__(self) -> None:
@@ -34,22 +35,22 @@ class PendingReads:
         return len(self._queue)
 
     def add(self, request: Message, index: int) -> None:
-        """Queue ``request``; a read at ``index`` or later will answer it."""
+        """Queue ``request``, whose read must wait until ``index`` is applied."""
         self._last += 1
         self._queue.append(PendingRead(request, index, self._last))
 
     def heartbeat_context(self) -> bytes:
-        """Return what heartbeats must carry now; empty when nothing waits."""
+        """Return the context for the next heartbeat; it is empty if no request is pending."""
         return self._last.to_bytes(8, "big") if self._queue else b""
 
     def acknowledged(self, member: int, context: bytes) -> None:
-        """Note that ``member`` echoed ``context``."""
+        """Record that ``member`` echoed ``context`` in a heartbeat response."""
         sequence = int.from_bytes(context, "big")
         if sequence > self._confirmed.get(member, 0):
             self._confirmed[member] = sequence
 
     def confirmed(self) -> dict[int, int]:
-        """Return the highest number that each member has echoed."""
+        """Return the highest sequence number that each member has echoed."""
         return self._confirmed
 
     def release(self, sequence: int) -> list[PendingRead]:

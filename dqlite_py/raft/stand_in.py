@@ -1,6 +1,7 @@
-"""A voter that has nothing to lead with: it campaigns and leads only to bring up to date who can.
+"""Elections on a witness, a voter that stores the log but has no state machine.
 
-DESIGN.md has the rules, under "Witnesses".
+A witness campaigns and leads only to bring another voter up to date. The section "Witnesses" in
+DESIGN.md has the rules.
 """
 
 from __future__ import annotations
@@ -11,10 +12,10 @@ from dqlite_py.raft.state import RaftState
 
 
 def stand_for(raft: RaftState, refused: Message) -> None:
-    """Campaign with the next tick if the candidate of a refused vote lacks what this log has.
+    """Campaign on the next tick if a rejected candidate lacks entries that this witness has.
 
-    It can not win while this member's vote is needed, and has everything once this one has led. Not
-    where the log begins too late for it.
+    The candidate cannot win while it needs this member's vote, but it has all entries once the
+    witness has led. Nothing happens if the entries that it lacks are already compacted here.
     """
     log = raft.log
     if refused.index + 1 >= log.first_index() and not log.is_up_to_date(
@@ -25,9 +26,9 @@ def stand_for(raft: RaftState, refused: Message) -> None:
 
 
 def hand_over(raft: RaftState) -> None:
-    """As leader, let whoever has most of the log take over as soon as it has all.
+    """As a leading witness, transfer leadership to the active voter with the most entries.
 
-    To be called with every tick.
+    Call this on every tick.
     """
     if raft.lead_transferee:
         return
@@ -38,9 +39,10 @@ def hand_over(raft: RaftState) -> None:
 
 
 def is_of_use(raft: RaftState) -> bool:
-    """Tell whether somebody has got more of the log in the last election timeout.
+    """Return whether the most up-to-date voter has advanced since the last call.
 
-    To be called once in each. Otherwise this leader keeps others from electing one.
+    Call this once per election timeout. Without progress, a leading witness only prevents the other
+    members from electing a leader.
     """
     matched = max(_matches(raft).values(), default=0)
     before, raft.heir_match = raft.heir_match, matched
@@ -48,7 +50,7 @@ def is_of_use(raft: RaftState) -> bool:
 
 
 def _matches(raft: RaftState) -> dict[int, int]:
-    """Return how much each other voter has acknowledged to this leader, if anything."""
+    """Return the match index of each other voter that has acknowledged any entry."""
     voters, progress = raft.configuration.voters.ids, raft.progress
     return {
         peer: progress[peer].match

@@ -18,21 +18,21 @@ from dqlite_py.raft.progress import Progress
 from dqlite_py.raft.read_only import PendingReads
 
 PATIENCE: Final = 5
-"""Election timeouts without a leader after which a stand-in campaigns unasked."""
+"""The number of election timeouts without a leader after which a witness campaigns."""
 
 
 class RaftState:
-    """One Raft member. Single-threaded; performs no I/O; knows no clock but ``tick``.
+    """The state of one Raft member, which the application may read but must not modify.
 
-    Its attributes are for reading. Where there is none, ``leader_id``, ``vote`` and
-    ``lead_transferee`` are 0; while leadership is handed to the transferee proposals are dropped.
-    ``term_start_index`` is, on a leader, that of the empty entry that began its term, else 0.
-    ``progress`` is current only on the leader, and so is ``commit_untold``: there is news that
-    nothing sent so far has told every follower. ``log`` has ``committed``, ``applied`` and
-    ``last``: right after ``propose`` of n entries as leader these have the indexes from
-    ``log.last - n + 1`` on, all of ``term``.
+    ``leader_id``, ``vote`` and ``lead_transferee`` are 0 if there is none. Proposals are dropped
+    during a leadership transfer. On a leader, ``term_start_index`` is the index of the empty entry
+    that started its term; elsewhere it is 0. ``progress`` and ``has_unsent_commit`` are valid only
+    on the leader. The latter means that some follower has not been sent the latest commit index.
 
-    ``messages`` may be sent at once. ``messages_after_append`` promise something about this
+    ``log`` has the ``committed``, ``applied`` and ``last`` indexes. Right after a leader proposes n
+    entries, they have the indexes from ``log.last - n + 1`` on, all in ``term``.
+
+    ``messages`` may be sent immediately. ``messages_after_append`` make a promise about this
     member's log, term or vote, and may be sent only after those are durable.
     """
 
@@ -56,18 +56,19 @@ class RaftState:
         self.pending_conf_index = 0
         self.uncommitted_bytes = 0
         self.commit_untold = False
-        self.has_heard_leader = False  # since its start
+        self.has_heard_leader = False  # since this process started
         self.has_doubtful_votes = False  # see ``become_candidate``
-        self.term_floor = 0  # see ``tick``
-        self.disowned: set[int] = set()  # whose messages of this term were found impossible
-        self.heir_match = 0  # see ``stand_in.is_of_use``
+        self.term_floor = 0  # see ``RawNode.tick``
+        self.disowned: set[int] = set()  # peers that sent impossible messages in this term
+        self.heir_match = 0  # see ``witness.check_successor_progress``
         self.votes: dict[int, bool] = {}
         self.pending_reads = PendingReads()
         self.postponed_reads: list[Message] = []
         self.read_states: list[ReadState] = []
         self.messages: list[Message] = []
         self.messages_after_append: list[Message] = []
-        self.election_tick = config.election_tick  # see ``fit``, and so the next
+        # ``RawNode.adapt_to_latency`` sets this and the next attribute.
+        self.election_tick = config.election_tick
         self.answers_are_quick = False
         self.election_elapsed = 0
         self.heartbeat_elapsed = 0
@@ -79,8 +80,8 @@ class RaftState:
         self.had_voted = hard_state.term != 0
         self.restore_configuration(conf_state)
         self.applied_configuration = self.configuration
-        # The log may start after the stored commit index: entries are applied, and the log trimmed
-        # behind them, without waiting for the commit index to reach the disk.
+        # The log may start after the stored commit index, because entries are applied and compacted
+        # without waiting for the commit index to be durable.
         self.log.commit_to(hard_state.commit)
         self.term, self.vote = hard_state.term, hard_state.vote
         if config.applied:
@@ -89,16 +90,16 @@ class RaftState:
         self.note("newRaft", log=self.log, voters=self.configuration.voters.ids)
 
     def note(self, what: str, **facts: object) -> None:
-        """Tell whoever traces this member what it does."""
+        """Pass an event to the trace callback, if one is configured."""
         if self.config.trace is not None:
             self.config.trace(TraceEvent(what, {"node": self.id, "term": self.term, **facts}))
 
     def restore_configuration(self, state: ConfState) -> None:
-        """Use the configuration of a snapshot or of storage, forgetting all progress."""
+        """Switch to the configuration of a snapshot or of storage, and reset all progress."""
         self._switch(*self.changer(self.configuration, self.progress).restore(state))
 
     def changer(self, configuration: Configuration, progress: ProgressMap) -> Changer:
-        """Return what computes the configurations that may follow this one."""
+        """Return a ``ConfigurationChanger`` that starts from ``configuration``."""
         config = self.config
         window = config.max_inflight_messages, config.max_inflight_bytes
         return Changer(configuration, progress, self.log.last, *window)
@@ -112,12 +113,12 @@ class RaftState:
         self.is_learner = own is not None and own.is_learner
 
     def is_promotable(self) -> bool:
-        """Tell whether this member is a voter whose log is whole."""
+        """Return whether this member may campaign: it is a voter and has no pending snapshot."""
         own = self.progress.get(self.id)
         return own is not None and not own.is_learner and self.log.snapshot is None
 
     def has_committed_in_term(self) -> bool:
-        """Tell whether the entry at the commit index is of the current term."""
+        """Return whether an entry of the current term has been committed."""
         return self.log.term_or_zero(self.log.committed) == self.term
 
     def _reset(self, term: int) -> None:
@@ -147,7 +148,7 @@ class RaftState:
             self.progress[member] = fresh
 
     def _draw_election_timeout(self) -> None:
-        """Spread elections so that votes are rarely split (dissertation 3.4)."""
+        """Randomize the election timeout, so that split votes are rare (dissertation 3.4)."""
         tick = self.election_tick
         patience = (PATIENCE - 1) * tick if self.config.stands_in else 0
         self.randomized_election_timeout = patience + self.config.random.randrange(tick, 2 * tick)
@@ -157,7 +158,7 @@ class RaftState:
         self.note("became", role=role)
 
     def become_follower(self, term: int, leader_id: int) -> None:
-        """Follow ``leader_id`` (0: unknown) in ``term``."""
+        """Become a follower of ``leader_id`` in ``term``. A ``leader_id`` of 0 means unknown."""
         self._reset(term)
         self.leader_id = leader_id
         self.has_heard_leader = self.has_heard_leader or leader_id != 0
@@ -165,18 +166,20 @@ class RaftState:
 
     @property
     def may_have_forgotten(self) -> bool:
-        """Whether this member has voted before its start and heard from no leader since.
+        """Whether this member voted before it started and has not heard from a leader since.
 
-        Its disk may be an older copy, so that it has voted in later terms than it knows.
+        Its disk may have been restored from an older copy, so it may have voted in later terms than
+        it remembers.
         """
         return self.had_voted and not self.has_heard_leader
 
     def become_candidate(self) -> None:
-        """Start a new term with a vote for itself.
+        """Start a new term and vote for this member.
 
-        It is the next one, unless a voter may have forgotten a vote. Others may have led later
-        terms then, and come back: of one term, their entries could not be told from those of this
-        one, and of a later term they would win over them. ``term_floor`` is above all that was.
+        The new term is normally the next one. If a voter may have lost a vote, other members may
+        have led later terms and may return. Their entries would be indistinguishable from this
+        member's in the same term, and would override them in a later term. The new term is then at
+        least ``term_floor``, which is above all past terms.
         """
         if self.role is Role.LEADER:
             raise InvariantBroken("a leader cannot become candidate")
@@ -186,7 +189,7 @@ class RaftState:
         self._enter(Role.CANDIDATE)
 
     def become_pre_candidate(self) -> None:
-        """Ask whether an election could be won; term and vote stay."""
+        """Become a pre-candidate, to test whether an election could be won. Term and vote stay."""
         if self.role is Role.LEADER:
             raise InvariantBroken("a leader cannot become pre-candidate")
         self.votes = {}
@@ -195,10 +198,10 @@ class RaftState:
         self._enter(Role.PRE_CANDIDATE)
 
     def become_leader(self) -> None:
-        """Lead the current term, beginning with an empty entry (dissertation 6.4).
+        """Become the leader of the current term, and append an empty entry (dissertation 6.4).
 
-        Membership changes are refused until everything before that entry has been applied, since
-        there may be one among it.
+        Membership changes are refused until all earlier entries are applied, because one of them
+        may be a membership change.
         """
         if self.role is Role.FOLLOWER:
             raise InvariantBroken("a follower cannot become leader")
@@ -215,11 +218,12 @@ class RaftState:
         self._enter(Role.LEADER)
 
     def append_entries(self, proposed: Sequence[Entry]) -> tuple[tuple[Entry, ...], int]:
-        """Append entries with this term and the next indexes; return them and their data's length.
+        """As leader, append entries in the current term. Return them and the size of their data.
 
-        New entries are made because a forwarded proposal may be delivered twice and then shares its
-        entries with an earlier one. The leader counts its own copy only when its storage, like a
-        follower, acknowledges it. Raises ProposalDropped if too much is uncommitted.
+        The entries are copied, because a forwarded proposal may be delivered twice and would then
+        share its entries with the first delivery. The leader counts its own copy only when its
+        storage acknowledges it, as for a follower. Raises ProposalDropped if too much of the log is
+        uncommitted.
         """
         term, index, size = self.term, self.log.last, 0
         entries = []
