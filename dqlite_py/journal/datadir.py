@@ -142,7 +142,7 @@ class DataDir:
         return f"{self.generation_path(generation)}/{name}.sums"
 
     def undo_path(self, generation: int, name: str) -> str:
-        """Return the path of the undo file, which saves pages before a checkpoint overwrites them."""
+        """Return the path of the undo file, which has pages that a checkpoint overwrites."""
         return f"{self.generation_path(generation)}/{name}.undo"
 
     @property

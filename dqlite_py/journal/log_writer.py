@@ -1,4 +1,4 @@
-"""The write side of the Raft log. It runs on one thread and does one write and one sync per call."""
+"""The write side of the Raft log. It runs on one thread, with one write and one sync per call."""
 
 from __future__ import annotations
 
@@ -296,7 +296,7 @@ class LogWriter:
                 segment.max_index = max(segment.max_index, entry.index)
 
     def _check(self, entries: Sequence[Entry], hard_state: HardState | None) -> None:
-        """Raise InvariantBroken for a gap, a replaced committed entry or a commit beyond the log."""
+        """Raise InvariantBroken for a gap, a replaced committed entry or too high a commit."""
         last = self._last_index
         commit = self._hard_state.commit
         for entry in entries:
@@ -320,7 +320,7 @@ class LogWriter:
 
 
 def _merge(current: HardState, new: HardState) -> HardState:
-    """Return ``new``, but never with a lower term or commit index, or without a vote already cast."""
+    """Return ``new``, without lowering the term or commit index or dropping a vote already cast."""
     commit = max(current.commit, new.commit)
     if new.term < current.term or (new.term == current.term and new.vote == 0):
         return HardState(current.term, current.vote, commit)

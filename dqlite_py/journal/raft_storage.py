@@ -238,7 +238,7 @@ class RaftStorage:
         return found
 
     def tail_start(self, end: int, entries_max: int, bytes_max: int) -> int:
-        """Return the lowest index such that the entries after it, up to ``end``, fit both limits."""
+        """Return the lowest index whose following entries, up to ``end``, fit both limits."""
         index, size = end, 0
         lowest = max(self._index.start, end - entries_max)
         while index > lowest:
@@ -257,14 +257,14 @@ class RaftStorage:
         return Compaction(manifest, *self._writer.drop_below(manifest.index))
 
     def install(self, manifest: Manifest) -> Installation:
-        """Durably start an empty log after ``manifest``, keeping term and vote. Worker thread only.
+        """Durably start an empty log after ``manifest``, keeping the term and vote.
 
-        ``manifest`` must already be stored. Raises DiskFailed.
+        Worker thread only. ``manifest`` must already be stored. Raises DiskFailed.
         """
         return Installation(manifest, self._writer.restart_at(manifest.index, manifest.term))
 
     def close(self) -> None:
-        """Store the last commit index and close all files. Worker thread only; raises DiskFailed."""
+        """Store the commit index and close all files. Worker thread only; raises DiskFailed."""
         try:
             self._writer.close()
         finally:

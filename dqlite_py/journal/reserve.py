@@ -50,7 +50,7 @@ class Reserve:
         self.disk: Disk = _ReservingDisk(disk, self) if ballast_bytes else disk
 
     def refill(self) -> None:
-        """Allocate the missing parts of the reserve as space permits. Raises DiskFull, DiskFailed."""
+        """Allocate the reserve's missing parts as space permits. Raises DiskFull, DiskFailed."""
         if self.is_whole:
             return
         self.is_whole = True  # set first, so that a concurrent release is not lost

@@ -81,7 +81,7 @@ class SegmentHeader:
 
 
 def decode_header(path: str, data: bytes) -> SegmentHeader:
-    """Decode a segment header from the first sector of a file. Raises CorruptFile, NewerFormat."""
+    """Decode a segment header from a file's first sector. Raises CorruptFile, NewerFormat."""
     if len(data) < DATA_START:
         raise CorruptFile(path=path, detail="the file is too short for its header")
     body = data[: _HEADER.size]

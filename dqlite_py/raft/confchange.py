@@ -49,7 +49,7 @@ class MajorityConfig:
         return f"({' '.join(str(voter) for voter in sorted(self.ids))})"
 
     def committed_index(self, acked: Mapping[int, int]) -> int:
-        """Return the highest index acknowledged by a majority. Voters not in ``acked`` count as 0."""
+        """Return the highest index acknowledged by a majority. Missing voters count as 0."""
         count = len(self.ids)
         if not count:
             return INFINITE_INDEX
@@ -57,7 +57,7 @@ class MajorityConfig:
         return indexes[count - (count // 2 + 1)]
 
     def vote_result(self, votes: Mapping[int, bool]) -> VoteResult:
-        """Return the state of an election. A voter that is not in ``votes`` has not responded yet."""
+        """Return the state of an election. A voter missing from ``votes`` has not responded."""
         count = len(self.ids)
         if not count:
             return VoteResult.WON
@@ -370,7 +370,7 @@ class Draft:
         self.outgoing.clear()
 
     def finish(self, *, auto_leave: bool) -> tuple[Configuration, ProgressMap]:
-        """Return the new configuration and progress. Raises RaftInvariantBroken if they conflict."""
+        """Return the configuration and progress. Raises RaftInvariantBroken if they conflict."""
         configuration = Configuration(
             JointConfig.of(self.incoming, self.outgoing),
             frozenset(self.learners),
@@ -402,7 +402,7 @@ class Changer:
         self._max_inflight_bytes = max_inflight_bytes
 
     def _make_progress(self, is_learner: bool) -> Progress:
-        """Return the progress of a new member: probed from the last entry, and counted as active."""
+        """Return the progress of a new member: probed from the last entry, and active."""
         window = self._max_inflight_messages, self._max_inflight_bytes
         progress = Progress(0, max(self._last_index, 1), *window, is_learner=is_learner)
         progress.recent_active = True

@@ -1,4 +1,4 @@
-"""The Raft log of one member: the stable part in a ``LogReader``, and the unstable tail in memory."""
+"""The Raft log of one member: the stable part in storage and the unstable tail in memory."""
 
 from __future__ import annotations
 

@@ -282,18 +282,18 @@ class RawNode(RaftState):
             snapshot_reported(self, member_id, ok)
 
     def transfer_leader(self, member_id: int) -> None:
-        """Request a leadership transfer to ``member_id``. It is aborted after an election timeout."""
+        """Request a leadership transfer to ``member_id``; it expires after an election timeout."""
         self._handle(Message(MessageKind.TRANSFER_LEADER, from_=member_id))
 
     def forget_leader(self) -> None:
-        """As a follower, forget the current leader, so that pre-votes can be granted immediately."""
+        """As a follower, forget the current leader, so pre-votes can be granted immediately."""
         self._handle(Message(MessageKind.FORGET_LEADER))
 
     # --- work for the application -----------------------------------------------------------------
     def commit_news(self) -> list[Message]:
         """As leader, return COMMIT messages for the followers that do not know the commit index.
 
-        They may be sent immediately. This is needed only with ``RaftConfig.defer_commit_notices``.
+        They may be sent immediately. This is needed only with ``RawNodeConfig.defer_commit_notices``.
         """
         return commit_news(self) if self.role is Role.LEADER else []
 

@@ -10,7 +10,7 @@ from dqlite_py.records import dataclass
 
 @dataclass(frozen=True, slots=True)
 class PendingRead:
-    """A ReadIndex request, the commit index when it arrived, and its sequence number in the term."""
+    """A ReadIndex request, with the commit index at its arrival and its sequence number."""
 
     request: Message
     index: int

@@ -1,4 +1,4 @@
-"""Group commit: many requests in one SQLite transaction, a savepoint each."""
+"""Group commit: many requests in one SQLite transaction, each in its own savepoint."""
 
 from __future__ import annotations
 
@@ -31,21 +31,22 @@ _DEFERRED_KEYS = apsw.SQLITE_DBSTATUS_DEFERRED_FKS
 
 
 class Budget(Protocol):
-    """Decides, on the writer's thread, how much a transaction may write while it runs."""
+    """A limit on how much a running transaction may write. It is called on the writer thread."""
 
     def begin(self) -> None:
-        """A transaction begins, or runs again from its start."""
+        """Reset the budget because a transaction begins or is rerun."""
 
     def spend(self, written_bytes: int, size_bytes: int) -> RequestRefused | None:
-        """Return the error that ends the transaction, or None if it may go on.
+        """Return the error that aborts the transaction, or None if it may continue.
 
-        It has written ``written_bytes`` of pages, and the database has at least ``size_bytes``
-        with them. The last call comes before the commit takes effect, and is exact.
+        The transaction has written ``written_bytes`` of pages, which make the database at least
+        ``size_bytes`` large. The last call comes before the commit takes effect, and its values are
+        exact.
         """
 
 
 class _TransactionEnded(Exception):
-    """Job ``culprit`` ended the whole transaction, not only its savepoint."""
+    """The job with number ``culprit`` rolled back the whole transaction, not only its savepoint."""
 
     def __init__(self, culprit: int, refusal: DqliteError) -> None:
         super().__init__(culprit)
@@ -54,11 +55,14 @@ class _TransactionEnded(Exception):
 
 
 class _ChangedFirst(Exception):
-    """A job failed after it had changed something: it needs a savepoint after all."""
+    """A job failed after it had changed rows, so the batch must be rerun with savepoints."""
 
 
 class BatchRunner:
-    """Runs batches on the writer's connection; leaves no transaction open, whatever happens."""
+    """Runs write batches and interactive transactions on the writer connection.
+
+    A batch never leaves a transaction open, even if it fails.
+    """
 
     def __init__(
         self,
@@ -68,14 +72,14 @@ class BatchRunner:
         path: str,
         kept_frames: int = NO_LIMIT,
     ) -> None:
-        """Memory takes the first ``kept_frames`` of a transaction."""
+        """A transaction keeps its first ``max_memory_frames`` frames in memory."""
         self._connection = connection
         self._wal = wal
         self._index = index
         self._path = path
         self._kept_frames = kept_frames
         self.budget: Budget | None = None
-        self._refusal: RequestRefused | None = None  # of the budget, in this transaction
+        self._refusal: RequestRefused | None = None  # the budget's error in this transaction
 
     def run(
         self,
@@ -87,19 +91,22 @@ class BatchRunner:
         *,
         refuses_first: bool,
     ) -> list[Any]:
-        """Execute and commit ``jobs`` in order; return their results, or the error of each.
+        """Run ``jobs`` in order in one transaction and commit. Return each job's result or error.
 
-        A job that raises is undone alone and its error (a DqliteError) is its result; counters of
-        the caller go back with ``restore(mark())``. A job that ends the transaction (OR ROLLBACK,
-        RAISE(ROLLBACK), an interruption) costs a rerun of all others without it. Deferred foreign
-        keys must hold at the end of each job, because a failure at COMMIT has no single culprit.
-        Raises BatchTooLarge, or Fatal, or whatever else a job raised, with everything undone;
-        more than ``max_frames`` frames on top of the WAL's ``frames`` make a single job
-        RequestTooLarge and several jobs BatchTooLarge. A refusal of the ``budget`` acts likewise.
+        A job that raises a DqliteError is rolled back alone, and the error is its result. The
+        caller's own counters are rolled back by passing an earlier result of ``mark`` to
+        ``restore``. If a job ends the whole transaction (OR ROLLBACK, RAISE(ROLLBACK), an
+        interrupt), the other jobs are rerun without it. Deferred foreign keys must hold at the end
+        of each job, because a failure at COMMIT could not be attributed to one job.
 
-        ``refuses_first`` says that jobs change rows alone, through this connection's statements,
-        and raise before they change one. They run without savepoints; one that breaks the rule
-        costs a rerun of all with them.
+        The WAL has ``frames`` frames at the start. If the batch adds more than ``max_frames`` or
+        exceeds the ``budget``, a single job fails with RequestTooLarge or the budget's error, and
+        several jobs raise BatchTooLarge. Also raises Fatal, or any other exception of a job.
+        Everything is rolled back when this method raises.
+
+        ``refuses_first`` promises that the jobs change only rows, only through this connection, and
+        raise before their first change. They then run without savepoints. If one breaks the
+        promise, all are rerun with savepoints.
         """
         refused: dict[int, DqliteError] = {}
         start = mark()
@@ -128,7 +135,7 @@ class BatchRunner:
                 return results
 
     def _limit(self, frames: int, max_frames: int) -> None:
-        """A transaction begins on top of ``frames``; say how much it may write, and where to."""
+        """Set the size and memory limits for a transaction that starts after ``frames`` frames."""
         wal = self._wal
         wal.frame_limit = frames + max_frames
         wal.memory_limit = frames + self._kept_frames
@@ -139,9 +146,10 @@ class BatchRunner:
             wal.check_frame = partial(self._spend, self.budget, frames)
 
     def _spend(self, budget: Budget, first: int, frame: int) -> None:
-        """End the transaction that began at frame ``first`` if its budget refuses ``frame``."""
+        """Abort the transaction that began at frame ``first`` if ``frame`` exceeds its budget."""
         wal = self._wal
-        if not wal.commit_sizes[frame] and self._kept_frames != NO_LIMIT:  # it has an overflow
+        # The WAL has an overflow file.
+        if not wal.commit_sizes[frame] and self._kept_frames != NO_LIMIT:
             uncommitted.count(wal, first, frame + 1)
         recent = slice(max(first, frame + 1 - CHECKED_FRAMES), frame + 1)
         pages = wal.commit_sizes[frame] or max(wal.numbers[recent])
@@ -150,14 +158,17 @@ class BatchRunner:
             wal.limit_hit, self._refusal = True, refusal
             raise apsw.FullError("transaction exceeds its budget")
 
-    # --- a transaction over several calls ---------------------------------------------------------
+    # --- interactive transactions -----------------------------------------------------------------
     def begin(self, frames: int, max_frames: int) -> None:
-        """Begin a transaction that other calls go on with."""
+        """Begin an interactive transaction, which spans several calls."""
         self._limit(frames, max_frames)
         SUPERVISOR.retrying(partial(self._connection.execute, "BEGIN"))
 
     def within(self, job: Callable[[apsw.Connection], T]) -> T:
-        """Run a job in it; raises what the job does, RequestTooLarge, or ``translate``'s error."""
+        """Run ``job`` in the open interactive transaction, and return its result.
+
+        Raises the job's own error, RequestTooLarge, TransactionEnded or a translated SQLite error.
+        """
         try:
             return job(self._connection)
         except (apsw.Error, DqliteError) as error:
@@ -168,12 +179,15 @@ class BatchRunner:
                 raise
             failure = translate(error, self._path)
             if isinstance(failure, OutOfMemory) or isinstance(error, TemporaryFileFailed):
-                self.undo()  # the job may have stopped halfway through its own bookkeeping
+                self.undo()  # the job may have stopped halfway through updating its own state
                 raise TransactionEnded from error
             raise failure from error
 
     def commit(self) -> None:
-        """End it; raises RequestTooLarge or Fatal with everything undone."""
+        """Commit the interactive transaction, or roll it back and raise.
+
+        Raises RequestTooLarge, the budget's error, TransactionEnded or Fatal.
+        """
         done = False
         try:
             SUPERVISOR.with_reserve(partial(self._connection.execute, "COMMIT"))
@@ -192,12 +206,12 @@ class BatchRunner:
                 self.undo()
 
     def undo(self) -> None:
-        """Take all of it back."""
+        """Roll back the interactive transaction."""
         uncommitted.forget(self._wal)
         self._wal.frame_limit = NO_LIMIT
         roll_back(self._connection)
 
-    # --- attempts at a batch ----------------------------------------------------------------------
+    # --- running a batch --------------------------------------------------------------------------
     def _attempt(
         self,
         jobs: Sequence[Job],
@@ -206,7 +220,7 @@ class BatchRunner:
         mark: Callable[[], Any],
         restore: Callable[[Any], None],
     ) -> list[Any]:
-        """Run each job in a savepoint; ``before`` is what ``mark`` returns at the start."""
+        """Run each job in its own savepoint. ``before`` is the result of ``mark`` at the start."""
         execute = self._connection.execute
         results: list[Any] = []
         has_effect = False
@@ -226,7 +240,8 @@ class BatchRunner:
                 has_effect = True
             execute("RELEASE request")
             results.append(result)
-        # Undoing a savepoint leaves its pages dirty, though unchanged: nothing of them is needed.
+        # Rolling back a savepoint leaves its pages dirty but unchanged, so do not commit only
+        # those.
         execute("COMMIT" if has_effect else "ROLLBACK")
         return results
 
@@ -238,7 +253,7 @@ class BatchRunner:
         mark: Callable[[], Any],
         restore: Callable[[Any], None],
     ) -> list[Any]:
-        """Like ``_attempt`` without savepoints; raises _ChangedFirst if one is needed."""
+        """Run the jobs without savepoints. Raises _SavepointsNeeded if a job needs one."""
         connection, total_changes = self._connection, self._connection.total_changes
         results: list[Any] = []
         has_effect = False
@@ -272,7 +287,7 @@ class BatchRunner:
         return results
 
     def _run_job(self, number: int, job: Job) -> Any:
-        """Return the job's result, or the DqliteError that it ended with."""
+        """Return the job's result, or the DqliteError with which it failed."""
         connection = self._connection
         result: Any
         try:
@@ -308,14 +323,14 @@ class BatchRunner:
         refused[alive[0]] = self._refusal or RequestTooLarge()
 
     def _as_fatal(self, error: apsw.Error) -> DqliteError:
-        """Name an error of BEGIN, SAVEPOINT, RELEASE or COMMIT; no request explains it."""
+        """Translate an error of BEGIN, SAVEPOINT, RELEASE or COMMIT, which no request causes."""
         failure = translate(error, self._path)
         if isinstance(failure, RequestRefused) and not isinstance(failure, OutOfMemory):
             return InvariantBroken(detail=f"transaction control failed: {error}")
         return failure
 
     def _undo(self, frames: int) -> None:
-        """Roll back to the ``frames`` that were there before."""
+        """Roll back the transaction, and truncate the WAL to its earlier ``frames`` frames."""
         roll_back(self._connection)
         if self._index.max_frame != frames:
             raise InvariantBroken(detail="a transaction that was rolled back left frames")

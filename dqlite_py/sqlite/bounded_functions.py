@@ -18,7 +18,8 @@ import apsw
 from dqlite_py.sqlite.costs import value_size
 from dqlite_py.sqlite.functions import Caller
 
-# The largest product of the two sizes that SQLite's own function gets: about a second of work.
+# The largest product of the two argument sizes that is passed to SQLite's own function. It takes
+# about a second.
 _SEARCH_PRODUCT: Final = 1 << 34
 _SET_PRODUCT: Final = 1 << 29
 _INLINE_PRODUCT: Final = 1 << 20  # on the event loop, and for Python's str.strip
@@ -26,11 +27,12 @@ _SMALL_CHARACTERS: Final = 1 << 20  # Python holds the GIL for a few millisecond
 _CHUNK_CHARACTERS: Final = 1 << 16
 _ARGUMENTS: Final = {"instr": 2, "replace": 3, "trim": 2, "ltrim": 2, "rtrim": 2, "unhex": 2}
 NAMES: Final = frozenset(_ARGUMENTS)
-FLAGS: Final = apsw.SQLITE_INNOCUOUS | apsw.SQLITE_DETERMINISTIC  # as SQLite's own have
+# The same as for SQLite's own functions.
+FLAGS: Final = apsw.SQLITE_INNOCUOUS | apsw.SQLITE_DETERMINISTIC
 
 
 class BoundedFunctions:
-    """The replacements on one connection."""
+    """Linear-time replacements for instr, replace, trim and unhex on one connection."""
 
     def __init__(self, connection: apsw.Connection, caller: Caller) -> None:
         self._connection = connection
@@ -39,7 +41,7 @@ class BoundedFunctions:
         self.installed: frozenset[str] = frozenset()
 
     def install(self, names: frozenset[str]) -> None:
-        """Replace these built-in functions. No statement may be running on the connection."""
+        """Replace the built-in functions ``names``. The connection must be idle."""
         for name in sorted(names - self.installed):
             special: dict[str, Callable[..., Any]] = {
                 "instr": self._instr,
@@ -60,7 +62,7 @@ class BoundedFunctions:
         return self._native("instr", _SEARCH_PRODUCT, haystack, needle)
 
     def _replace(self, text: Any, old: Any, new: Any) -> Any:
-        # SQLite takes a pattern that starts with NUL for an empty one.
+        # SQLite treats a pattern that starts with NUL as empty.
         is_plain = type(text) is type(old) is type(new) is str and old[:1] > "\0"
         if is_plain and (
             len(text) <= _SMALL_CHARACTERS or not self._is_cheap(text, old, _SEARCH_PRODUCT)
@@ -100,7 +102,9 @@ class BoundedFunctions:
         return self._native("unhex", _SET_PRODUCT, digits, ignored)
 
     def _members(self, characters: str) -> set[str]:
-        """Return the distinct characters of a text, letting other threads run in between."""
+        """Return the distinct characters of a text, working in chunks so that other threads can
+        run.
+        """
         members: set[str] = set()
         for start in range(0, len(characters), _CHUNK_CHARACTERS):
             self._check_stopped()
@@ -114,7 +118,7 @@ class BoundedFunctions:
         return value_size(first) * value_size(second) <= product_max
 
     def _check_stopped(self) -> None:
-        if self._caller.refuses_large:  # the event loop would wait
+        if self._caller.refuses_large:  # this would block the event loop
             raise apsw.SQLError("not on this connection")
         if self._caller.stops():
             raise apsw.InterruptError("interrupted")
@@ -134,7 +138,7 @@ class BoundedFunctions:
         return self._side.execute(call, values).fetchall()[0][0]
 
     def end_statement(self) -> None:
-        """Close the side connection, if the statement has needed it."""
+        """Close the side connection if the finished statement opened one."""
         if self._side is not None:
             self._side.close(True)
             self._side = None

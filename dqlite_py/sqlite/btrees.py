@@ -15,9 +15,10 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from dqlite_py import sqltext
 from dqlite_py.sqltext import quoted
 
-Connection: TypeAlias = Any  # of apsw, whose rows have any type
+Connection: TypeAlias = Any  # an apsw connection; its rows are untyped
 
-_VIRTUAL_COLUMN: Final = 2  # in the column `hidden` of PRAGMA table_xinfo: it is not stored
+# Value of `hidden` in PRAGMA table_xinfo for a column that is not stored.
+_VIRTUAL_COLUMN: Final = 2
 # No valid record lacks its first field, so the default of that field marks an empty record.
 _NO_FIELDS: Final = -7_046_029_254_386_353_131
 # SQLite converts the values of these rows in the same way when it loads a schema.
@@ -40,21 +41,21 @@ class SchemaRow(NamedTuple):
 
 
 class BTree(NamedTuple):
-    """A table or an index, described by what its records store."""
+    """The b-tree of a table or an index, described by the fields that its records store."""
 
     row: SchemaRow
     fields: tuple[str, ...]  # the type and default of each field, as in a column definition
     key: tuple[str, ...]  # the collation and direction of each key field; empty with a rowid
-    ends_with_rowid: bool = False  # it is an index of a table with rowids
+    ends_with_rowid: bool = False  # true for an index of a rowid table
 
     @property
     def placeholder(self) -> str:
-        """The name of its placeholder table."""
+        """The name of the placeholder table for this b-tree."""
         return f"btree_{self.row.root_page}"
 
     @property
     def columns(self) -> list[str]:
-        """The column names of its placeholder table."""
+        """The column names of the placeholder table for this b-tree."""
         return [f"field_{number}" for number in range(len(self.fields))]
 
     def placeholder_for_reading(self) -> str:
@@ -83,7 +84,7 @@ def schema_rows(connection: Connection) -> list[SchemaRow]:
 
 
 def describe(connection: Connection, rows: Iterable[SchemaRow]) -> list[BTree]:
-    """Return the b-trees of the given objects. The original schema must be in force."""
+    """Return the b-trees of the schema objects ``rows``. The original schema must be loaded."""
     trees = []
     for row in rows:
         kind = row.kind.lower()
@@ -153,9 +154,11 @@ def write_schema(connection: Connection, rows: Iterable[SchemaRow]) -> None:
 
 
 def has_bad_record(connection: Connection, tree: BTree, table: BTree) -> bool:
-    """Return whether a record is empty, or is an index entry for a row that ``table`` lacks.
+    """Return whether ``tree`` has an empty record, or an index entry for a row missing in
+    ``table``.
 
-    The placeholders must be in force. Raises apsw.CorruptError for a record that cannot be decoded.
+    The placeholder schema must be loaded. Raises apsw.CorruptError for a record that cannot be
+    decoded.
     """
     first, last = f"entry.{tree.columns[0]}", f"entry.{tree.columns[-1]}"
     # typeof() decodes the record up to a field without loading a large value.

@@ -1,13 +1,13 @@
-"""Changes of users' rows, written down in a table of ours beside them, in the same transaction.
+"""The change log: a hidden table that records changes to users' rows, in the same transaction.
 
-So what is told of them is replicated, rolled back and copied with the rows themselves, and any
-member can read it. A row of the table is a piece of one transaction: see ``Piece``. An empty table
-whose name ends with a number says that changes are written down, and how many bytes of them stay.
+The log is therefore replicated, rolled back and copied together with the rows, and any member can
+read it. Each row of the table is a ``ChangeChunk`` of one transaction. A second, empty table
+enables the log; its name ends with the number of bytes to retain.
 
-SQLite tells of each row before it changes (its preupdate hook), those of triggers, foreign keys and
-REPLACE among them. Where a table has columns that are computed when they are read, it tells rowids
-alone: then rows are read when their statement has ended, and what they were before is not known but
-for the key. Of texts that are not UTF-8, or too much, all that is written down is the table's name.
+SQLite's preupdate hook reports each row before it changes, including changes by triggers, foreign
+keys and REPLACE. For tables with virtual generated columns the hook provides only rowids. Those
+rows are read after the statement, and only the key of the old row is known. If a text is not valid
+UTF-8 or the changes are too large, only the table's name is recorded.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ import msgpack
 from dqlite_py.sqlite.connections import without_views
 from dqlite_py.sqltext import BLANKS, quoted, statement_pattern
 
-KEPT_BYTES: Final = 64 << 20  # unless somebody says otherwise
+KEPT_BYTES: Final = 64 << 20  # for PRAGMA change_log = ON
 KEPT_BYTES_MIN: Final = 1 << 20
 PIECE_BYTES: Final = 32 << 10
-CHANGE_BYTES_MAX: Final = 16 << 20  # of one row; longer ones are told of as their table alone
-STATEMENT_BYTES_MAX: Final = 32 << 20  # of all that one statement changes, likewise
-CAN_TELL: Final = hasattr(apsw.Connection, "preupdate_hook")  # not with every build of SQLite
+CHANGE_BYTES_MAX: Final = 16 << 20  # for a larger row, only the table's name is recorded
+STATEMENT_BYTES_MAX: Final = 32 << 20  # the same limit for all changes of one statement
+CAN_TELL: Final = hasattr(apsw.Connection, "preupdate_hook")  # depends on how SQLite was built
 
 Row: TypeAlias = tuple[Any, ...]
 Unseen: TypeAlias = Callable[[], AbstractContextManager[None]]
 
-_CHANGE_BYTES: Final = 50  # that Python needs for one besides
-_ROW_BYTES: Final = 30  # of the log, besides its data
-_HELD_BYTES: Final = 1 << 20  # in memory from one statement of a request to the next
+_CHANGE_BYTES: Final = 50  # Python's overhead for each buffered change
+_ROW_BYTES: Final = 30  # overhead of each row in the log table
+_HELD_BYTES: Final = 1 << 20  # between two statements of a request
 _TOUCHED_MAX: Final = 100_000
-_TRIM_BYTES: Final = 64 << 10  # which come before old ones go
-_ENTRY_BITS: Final = 20  # no entry of the replicated log has more pieces than these can count
+_TRIM_BYTES: Final = 64 << 10  # the log is trimmed after this much growth
+_ENTRY_BITS: Final = 20  # one Raft entry has fewer chunks than these bits can count
 _LOG: Final = "_dqlite_changes"
 _KEPT: Final = "_dqlite_changes_kept_"
 _INSERT: Final = f"INSERT INTO {_LOG} VALUES(?, ?, ?, ?)"
@@ -66,20 +66,20 @@ _SWITCH: Final = statement_pattern(
 _DIGITS_MAX: Final = 16
 _WORDS: Final = {"off": 0, "no": 0, "false": 0, "on": KEPT_BYTES, "yes": KEPT_BYTES}
 _ROWIDS: Final = ("rowid", "_rowid_", "oid")
-_COMPUTED, _STORED = 2, 3  # when read, when written: pragma_table_xinfo's column `hidden`
+_COMPUTED, _STORED = 2, 3  # virtual and stored generated columns, as `hidden` in pragma_table_xinfo
 
 
 class Table:
-    """A table of users, as its rows are told of."""
+    """A user table, with the columns that the change log records for its rows."""
 
     __slots__ = ("columns", "has_key", "is_computed", "name", "number", "rowid", "values")
 
     def __init__(
         self, name: str, columns: Sequence[tuple[str, int, int]], *, without_rowid: bool
     ) -> None:
-        """``columns`` are names, with what SQLite says of how they are hidden, and of the key."""
+        """``columns`` has the ``name``, ``hidden`` and ``pk`` values of pragma_table_xinfo."""
         self.name = name
-        self.number = -1  # among those of which the present statements tell
+        self.number = -1  # its position in the table list of the pending changes
         self.is_computed = any(hidden == _COMPUTED for _, hidden, _ in columns)
         shown = [at for at, one in enumerate(columns) if one[1] not in (_STORED, _COMPUTED)]
         self.columns = [columns[at][0] for at in shown]
@@ -87,19 +87,21 @@ class Table:
         has_key = without_rowid or any(key for _, _, key in columns)
         taken = {column.lower() for column, _, _ in columns}
         free = [word for word in _ROWIDS if word not in taken]
-        self.rowid = "" if without_rowid or not free else free[0]  # what it is called here
+        self.rowid = "" if without_rowid or not free else free[0]  # an alias that no column shadows
         self.has_key = has_key or not free
         if not self.has_key:
             self.columns.insert(0, self.rowid)
 
     def put_key_first(self, key: str) -> None:
-        """Tell the column that is the rowid before the others."""
+        """Move the column ``key``, which is the rowid alias, to the front of the logged columns."""
         if self.has_key:
             self.columns.remove(key)
             self.columns.insert(0, key)
 
     def row(self, rowid: int, found: Row) -> Row:
-        """Return what is told of a row."""
+        """Return the values to record for a row: no generated columns, and the rowid if it is the
+        key.
+        """
         if self.values is not None:
             found = self.values(found)
         return found if self.has_key else (rowid, *found)
@@ -111,50 +113,53 @@ def _picked(shown: Sequence[int]) -> Any:
 
 
 class Piece(NamedTuple):
-    """Changes of one transaction, or some of them.
+    """One row of the change log: some or all of the changes of one transaction.
 
-    ``data`` is MessagePack: a list of tables as [name, columns]; then for each change the number of
-    its table, the old row and the new one, either may be None, the old one may have its key alone,
-    which is the first column then; or the texts "schema", a statement
-    and the names of the tables that it is about; or "reread" and a table's name.
+    ``data`` is a sequence of MessagePack values. The first is a list of tables, each as [name,
+    columns]. Each further value is one of:
+
+    - [table number, old row, new row]. Either row may be None. The old row may consist of only its
+      key, which is then the first column.
+    - ["schema", statement, names of the affected tables].
+    - ["reread", table name].
     """
 
     position: int
-    ends: bool  # the transaction
+    ends: bool
     data: bytes
 
 
 class ChangeLog:
-    """Writes down what is changed through one connection, the writer's. Its thread only."""
+    """Records the row changes made through the writer connection. Used only on the writer thread."""
 
     def __init__(
         self, connection: apsw.Connection, unseen: Unseen, schema_token: Callable[[], int]
     ) -> None:
-        """The server's own statements run within ``unseen``.
+        """The log's own statements run inside the ``internal_statements`` context.
 
         The cached tables are rebuilt whenever ``schema_token`` changes; see ``schema_identity``.
         """
-        self._connection: Any = connection  # whose rows have any type
+        self._connection: Any = connection  # its rows are untyped
         self._unseen = unseen
         self._schema_token = schema_token
         self._token: int | None = None
-        self._kept_bytes = 0  # 0: nothing is written down
+        self._kept_bytes = 0  # 0 if the log is disabled
         self._objects: dict[tuple[str, str], tuple[str, str]] = {}
         self._tables: dict[str, Table] = {}
         self._told: list[Table] = []
         self._changes: list[bytes] = []
-        self._begun = 0  # how many there were when the present statement began
+        self._begun = 0  # number of pending changes when the current statement began
         self._size_bytes = 0
-        self.grown_bytes = 0  # by which the log has made the database larger, in this transaction
-        self._reread: set[str] = set()  # tables of which nothing more is told
-        self._blob: tuple[Table, int, Row] | None = None  # a row before a part of it changes
-        # Rowids that the present statement has touched in tables whose rows SQLite does not tell,
-        # with whether there was a row before.
+        self.grown_bytes = 0  # how much the log has enlarged the database in this transaction
+        self._reread: set[str] = set()  # tables whose further row changes are not recorded
+        self._blob: tuple[Table, int, Row] | None = None  # the row before an incremental blob write
+        # For tables with virtual columns: the rowids that the current statement has changed, and
+        # whether each row existed before.
         self._touched: dict[str, dict[int, bool]] = {}
         self._pack = msgpack.Packer().pack
 
     def begin(self) -> bool:
-        """Forget what was not written down; tell whether changes are to be."""
+        """Discard an earlier request's pending changes, and return whether the log is enabled."""
         if self._changes:
             self._forget(0)
         self._begun = 0
@@ -162,9 +167,9 @@ class ChangeLog:
         self._look()
         return self._kept_bytes > 0
 
-    # --- what SQLite tells ------------------------------------------------------------------------
+    # --- recording rows ---------------------------------------------------------------------------
     def _note(self, update: apsw.PreUpdate) -> None:
-        """(hook) A row is about to change. What is raised here ends its statement."""
+        """Record a row that is about to change. An exception in this hook fails the statement."""
         table = self._tables.get(update.table_name)
         if table is None or table.name in self._reread:
             return
@@ -176,7 +181,7 @@ class ChangeLog:
         except UnicodeDecodeError:
             self._tell_reread(table.name)
             return
-        if update.blob_write >= 0 and old is not None:  # the rest is told by ``blob_written``
+        if update.blob_write >= 0 and old is not None:  # ``on_blob_written`` records the new row
             self._blob = table, update.rowid, table.row(update.rowid, old)
         else:
             self._tell(
@@ -194,18 +199,19 @@ class ChangeLog:
             self._tell_reread(table.name)
 
     def _tell_touched(self) -> None:
-        """Tell the rows as the statement has left them."""
+        """Record the changed rows of tables with virtual columns, as the statement left them."""
         touched, self._touched = self._touched, {}
         for name, rows in touched.items():
             table = self._tables.get(name)
-            if table is None:  # it went with them
+            if table is None:  # the table was dropped
                 continue
             exists = f"SELECT 1 FROM main.{quoted(name)} WHERE {table.rowid} = ?"  # noqa: S608
             execute, left = self._connection.execute, []
             for rowid, was_there in rows.items():
                 if execute(exists, (rowid,)).fetchall():
                     left.append(rowid)
-                elif was_there:  # these first: others may have taken their unique values
+                # Deletions first, because other rows may now have their unique values.
+                elif was_there:
                     self._tell(table, (rowid,), None)
             for rowid in left:
                 self._tell_as_is(table, (rowid,) if rows[rowid] else None, rowid)
@@ -231,7 +237,7 @@ class ChangeLog:
         self._changes.append(self._pack(("reread", name)))
 
     def _forget(self, count: int) -> None:
-        """Only the first ``count`` changes have happened."""
+        """Discard all pending changes except the first ``count``."""
         del self._changes[count:]
         self._size_bytes = sum(map(len, self._changes)) + _CHANGE_BYTES * count
         self._reread.clear()
@@ -239,25 +245,26 @@ class ChangeLog:
     # --- statements -------------------------------------------------------------------------------
     @property
     def count(self) -> int:
-        """How many changes are not written down yet."""
+        """The number of recorded changes that are not yet written to the log table."""
         return len(self._changes)
 
     def undone(self, count: int) -> None:
-        """All changes but the first ``count`` were taken back."""
+        """Discard the pending changes after the first ``count``, because they were rolled back."""
         if len(self._changes) > count:
             self._forget(count)
 
     def blob_written(self) -> None:
-        """A part of a blob was overwritten, and is there now."""
+        """Record the new row after an incremental blob write has completed."""
         if self._blob is not None:
             table, rowid, old = self._blob
             self._blob = None
             self._tell_as_is(table, old, rowid)
 
     def ran(self, sql: str, *, stays: bool) -> None:
-        """A statement has ended. With ``stays`` the next one may be undone without it.
+        """Record the remaining effects of a finished statement, including schema changes.
 
-        ``sql`` is empty if it can not have changed the schema but back to what it was.
+        Set ``flush`` if the next statement may be rolled back without this one. Pass an empty
+        ``sql`` if the statement can only have reverted the schema to an earlier state.
         """
         before = self._objects
         has_new_schema = self._look() and self._objects != before
@@ -275,13 +282,13 @@ class ChangeLog:
         made = ""
         if _CREATES.match(sql):
             made = next(name for kind, name in self._objects.keys() - before if kind == "table")
-            sql = self._objects["table", made][1]  # it may have been made of a query
+            sql = self._objects["table", made][1]  # the statement may be CREATE TABLE AS SELECT
         self._changes.append(self._pack(("schema", sql.strip(), tables)))
         if made in self._tables:
             self._tell_as_is(self._tables[made])
 
     def _tell_as_is(self, table: Table, old: Row | None = None, rowid: int | None = None) -> None:
-        """Tell of a row as it is in its table, or of all rows of a new one."""
+        """Record the current content of one row, or of all rows of a new table."""
         columns = ", ".join(map(quoted, table.columns))
         query = f"SELECT {columns} FROM main.{quoted(table.name)}"  # noqa: S608
         if rowid is not None:
@@ -310,7 +317,7 @@ class ChangeLog:
         self.write(ends=True)
 
     def write(self, *, ends: bool) -> None:
-        """Write the changes down; ``ends`` says that their transaction ends with them."""
+        """Write the pending changes to the log table, optionally marking the transaction's end."""
         if not self._changes and not ends:
             return
         with self._unseen():
@@ -340,7 +347,7 @@ class ChangeLog:
         self._told.clear()
 
     def _pieces(self) -> Iterator[bytes]:
-        """Yield the changes in pieces, each with all tables."""
+        """Yield the pending changes in chunks, each of which starts with the full table list."""
         head = self._pack([(table.name, table.columns) for table in self._told])
         piece, size_bytes = [head], 0
         for change in self._changes:
@@ -354,7 +361,7 @@ class ChangeLog:
 
     # --- the schema -------------------------------------------------------------------------------
     def _look(self) -> bool:
-        """Know the schema as it is; tell whether it may have changed."""
+        """Reload the cached schema if it may have changed, and return whether it was reloaded."""
         execute = self._connection.execute
         token = self._schema_token()
         if token == self._token:
@@ -363,8 +370,8 @@ class ChangeLog:
         ((kept_bytes,),) = execute(ASKS).fetchall()
         if bool(kept_bytes) != bool(self._kept_bytes):
             self._connection.preupdate_hook(self._note if kept_bytes else None, id=_LOG)
-            # SQLite compiles all statements anew then. One that was compiled without the hook would
-            # empty a whole table without telling of its rows.
+            # Setting the authorizer makes SQLite recompile all statements. A DELETE that was
+            # compiled without the hook would empty a whole table without reporting its rows.
             self._connection.authorizer = self._connection.authorizer
         self._kept_bytes = kept_bytes
         self._tables, self._objects = {}, {}
@@ -392,21 +399,21 @@ class ChangeLog:
         for name, table in self._tables.items():
             if table.is_computed and table.has_key:
                 if execute(_KEY_INDEX, (name,)).fetchall():
-                    table.rowid = ""  # is not the key
+                    table.rowid = ""  # the rowid is not the primary key
                 elif table.rowid:
                     table.put_key_first(next(one for one, _, key in columns[name] if key))
 
 
-# --- whoever asks -------------------------------------------------------------------------------
+# --- configuring and reading the log --------------------------------------------------------------
 def is_switch(sql: str) -> bool:
-    """Tell whether a statement wants changes kept, or none."""
+    """Return whether ``sql`` is a ``PRAGMA change_log`` statement that sets a value."""
     return _SWITCH.fullmatch(sql) is not None
 
 
 def wanted(sql: str) -> int | None:
-    """Return how many bytes of changes a statement wants kept; None if it is about something else.
+    """Return the retention in bytes that a ``PRAGMA change_log`` sets; None for other statements.
 
-    Raises ValueError, with what it should say.
+    Raises ValueError, with a message for the user, if the value is invalid or unsupported.
     """
     found = _SWITCH.fullmatch(sql)
     if found is None:
@@ -423,9 +430,10 @@ def wanted(sql: str) -> int | None:
 
 
 def switch(session: Any, kept_bytes: int, newest: int) -> None:
-    """Keep so many bytes of changes from now on, 0 for none; ``newest`` is the log's last entry.
+    """Set the change log's retention in bytes. 0 disables the log and deletes it.
 
-    Positions only grow, though the log may begin anew: they begin with the entry's index.
+    ``newest`` is the index of the last Raft entry. A new log derives its first position from that
+    index, so positions keep increasing even if the log is disabled and enabled again.
     """
     execute = session.execute
     for (name,) in execute(
@@ -449,9 +457,9 @@ def switch(session: Any, kept_bytes: int, newest: int) -> None:
 
 
 def begin_anew(session: Any) -> None:
-    """Forget all that is kept, because something was changed since that nobody wrote down.
+    """Empty the change log, because the database was changed without recording the changes.
 
-    Whoever followed is told so: its position is no longer one behind which everything is kept.
+    Positions skip ahead, so every consumer learns that it has missed changes.
     """
     if found := ends(session):
         session.execute(f"DELETE FROM {_LOG}")  # noqa: S608
@@ -459,7 +467,7 @@ def begin_anew(session: Any) -> None:
 
 
 def ends(session: Any) -> tuple[int, int] | None:
-    """Return the first and the last position that is kept, None if nothing is written down."""
+    """Return the first and last retained position of the change log; None if it is disabled."""
     if not session.execute(ASKS).fetchall()[0][0]:
         return None
     ((first, last),) = session.execute(_ENDS).fetchall()
@@ -467,7 +475,10 @@ def ends(session: Any) -> tuple[int, int] | None:
 
 
 def after(session: Any, position: int, most_bytes: int) -> list[Piece]:
-    """Return what was written down behind a position; at least one piece if there is any."""
+    """Return the change log chunks after ``position``, until they add up to ``max_bytes``.
+
+    At least one chunk is returned if there is any.
+    """
     found = []
     for number, is_last, data in session.execute(_AFTER, (position,)):
         found.append(Piece(number, bool(is_last), data))

@@ -1,8 +1,8 @@
-"""Copying committed frames from the virtual WAL into the database file.
+"""Checkpoints, which copy committed frames from the virtual WAL into the database file.
 
-SQLite's own checkpoint copies all that it takes for committed, up to the WAL's end. That may be
-speculation, so nobody could write while one begins. This one copies up to a given frame, and others
-go on writing behind that. For readers it is like SQLite's: it takes the same locks.
+SQLite's own checkpoint copies the whole WAL. That could include speculative frames, so writes would
+have to stop first. This checkpoint copies up to a given frame while later writes continue. It takes
+the same locks as SQLite's, so readers see no difference.
 """
 
 from __future__ import annotations
@@ -17,14 +17,18 @@ from dqlite_py.errors import DiskFull
 from dqlite_py.records import dataclass
 from dqlite_py.vfs.wal import FILE_READ_LOCK, MainFileOpener, VirtualWal, WalIndex, open_real_file
 
-# Whoever syncs something else waits for what is not synced here.
+# An fsync of any other file may have to wait for the unsynced data of this one.
 UNSYNCED_BYTES_MAX: Final = 2 << 20
 _SORTED_AT_ONCE: Final = 8192
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointResult:
-    """``complete``: the first ``frames`` of the WAL's generation are in the synced file."""
+    """The outcome of a checkpoint.
+
+    If ``complete`` is true, the first ``frames`` frames of the WAL's generation are durably in the
+    database file.
+    """
 
     complete: bool
     frames: int
@@ -38,14 +42,15 @@ def copy_frames(
     page_count: int,
     before_writing: Callable[[set[int]], None],
 ) -> bool:
-    """Make the file what the first ``frames`` frames say, durably; they are committed.
+    """Durably copy the first ``frames`` frames of the WAL, which must be committed, to ``file``.
 
-    ``page_count`` is the database's size there. Returns False, having written nothing, if a reader
-    is in the way; it never waits for one. ``before_writing`` is told which pages will be written.
-    The caller holds CHECKPOINT_LOCK. Raises apsw.Error and whatever ``before_writing`` does.
+    ``page_count`` is the database size at that frame. If a reader would be affected, nothing is
+    written and False is returned; the call never waits. ``before_writing`` receives the numbers of
+    the pages that will be written. The caller holds CHECKPOINT_LOCK.
 
-    After DiskFull the file may have any part of the pages. Readers find all of them in the WAL, and
-    the next call writes all of them again.
+    Raises apsw.Error or any error of ``before_writing``. After DiskFull the file may have only some
+    of the pages. Readers still find all of them in the WAL, and the next call writes all of them
+    again.
     """
     if frames <= wal.saved:
         return True
@@ -61,8 +66,8 @@ def copy_frames(
             if unsynced_bytes > UNSYNCED_BYTES_MAX:
                 unsynced_bytes = 0
                 file.xSync(apsw.SQLITE_SYNC_NORMAL)
-        # What came since may have made the database longer again, and needs no page of the file
-        # behind this end; but that is as SQLite does it.
+        # Like SQLite, truncate only if nothing was committed since. It would be safe anyway: later
+        # commits that grow the database need no page of the file beyond this size.
         if index.max_frame == frames and file.xFileSize() > page_count * page_size:
             file.xTruncate(page_count * page_size)
         file.xSync(apsw.SQLITE_SYNC_NORMAL)
@@ -77,7 +82,7 @@ def copy_frames(
 def opener_with_reserve(
     open_main_file: MainFileOpener | None, release: Callable[[], bool]
 ) -> MainFileOpener:
-    """Return an opener whose files repeat a write that lacks space while ``release`` frees some."""
+    """Return an opener whose files retry a write on a full disk while ``release`` frees space."""
 
     def open_file(name: Any, flags: list[int]) -> apsw.VFSFile:
         file = (open_main_file or open_real_file)(name, flags)
@@ -98,10 +103,10 @@ def opener_with_reserve(
 
 
 def _newest_places(numbers: Sequence[int], first: int, page_count: int) -> list[int]:
-    """Return where the last image of each page is, in the order of the pages.
+    """Return the last frame of each page, sorted by page number.
 
-    ``numbers`` has the page of each frame from ``first`` on. A large transaction has a quarter of a
-    million: they are sorted in pieces, for nothing else of Python's runs meanwhile.
+    ``numbers`` has the page number of each frame from ``first`` on. A large transaction has 250,000
+    frames, so they are sorted in chunks, because a sort holds the GIL.
     """
     page = numbers.__getitem__
     pieces = [

@@ -1,4 +1,4 @@
-"""The columns of a statement, which SQLite may compile anew when it has begun to run."""
+"""The result columns of a statement, which can change when SQLite recompiles it as it runs."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _PRAGMA: Final = statement_pattern(r"pragma\b")
 def described(
     connection: apsw.Connection, sql: str, parameters: Any, flags: int, *, qualified: bool = False
 ) -> Any:
-    """Return a statement's columns as the schema is now, as PEP 249 describes them.
+    """Return a statement's result columns for the current schema, in the format of PEP 249.
 
     This compiles the statement without running it. It bypasses the statement cache, because a
-    cached copy keeps the columns of an earlier schema until it runs.
+    cached statement keeps the columns of an earlier schema until it runs.
     """
     found: list[Any] = []
 
@@ -36,7 +36,7 @@ def described(
 
 
 def description_of(cursor: apsw.Cursor, *, qualified: bool) -> Any:
-    """Return a cursor's columns. If ``qualified``, those of a table are named table.column."""
+    """Return a cursor's columns. If ``qualified``, table columns are named table.column."""
     if not qualified:
         return cursor.description
     return [
@@ -46,15 +46,15 @@ def description_of(cursor: apsw.Cursor, *, qualified: bool) -> Any:
 
 
 def named(description: Any) -> list[tuple[str, str]]:
-    """Return names and declared types of what a cursor or ``described`` tells."""
+    """Return the name and declared type of each column in a PEP 249 description."""
     return [(one[0], one[1] or "") for one in description]
 
 
 def see_schema_for(connection: apsw.Connection, sql: str) -> None:
-    """Let SQLite know the schema as it is, if ``sql`` is a pragma.
+    """Make SQLite reload a changed schema if ``sql`` is a pragma.
 
-    Of a table that it does not know a pragma tells nothing, without a look whether another
-    connection has made it meanwhile. Reads in a transaction have begun with such a look.
+    For an unknown table, a pragma returns no rows without checking whether another connection has
+    created the table. A read transaction already makes that check when it begins.
     """
     if _PRAGMA.match(sql):
         connection.execute("SELECT 1 FROM sqlite_schema LIMIT 0")

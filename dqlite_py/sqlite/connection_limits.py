@@ -1,4 +1,4 @@
-"""Puts the limits of one user statement in force on its connection, and lifts them afterwards."""
+"""The limits of one user statement: applied to its connection before it runs, lifted afterwards."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from dqlite_py.sqlite.touched import Touched
 
 _LENGTH: Final = apsw.SQLITE_LIMIT_LENGTH
 _PATTERN_LENGTH: Final = apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH
-_CACHED_PROGRAMS_BYTES_MAX: Final = 2 << 20  # of one connection
-# Measuring the cached programs takes time, so it is done only when they may have grown by much.
+_CACHED_PROGRAMS_BYTES_MAX: Final = 2 << 20  # per connection
+# Measuring the cached programs is slow, so it is done only when they may have grown by this much.
 _UNMEASURED_BYTES_MAX: Final = 512 << 10
-_COMPILATION_BYTES: Final = 8 << 10  # assumed at least, because other threads free memory too
+_COMPILATION_BYTES: Final = 8 << 10  # the assumed minimum, because other threads also free memory
 
 
 class ConnectionLimits:
-    """The limits on one connection, for one statement at a time."""
+    """Applies the resource limits of user statements to one connection, one statement at a time."""
 
     def __init__(self, connection: apsw.Connection, caller: Caller) -> None:
         self._connection = connection
@@ -62,7 +62,7 @@ class ConnectionLimits:
             self._schema_token = token
 
     def with_checks(self, sql: str) -> str:
-        """Return the text to run for a statement, once the schema is known; see ``excerpts``."""
+        """Return ``sql`` with the checks of ``fts_snippets``. Refresh the schema first."""
         checked = excerpts.with_checks(sql, self._schema.older_fts_tables)
         if checked != sql and not self._checks_excerpts:
             excerpts.register(self._connection)
@@ -72,10 +72,11 @@ class ConnectionLimits:
     def begin(
         self, sql: str, runs: Sequence[Any], touched: Touched, deadline: Deadline | None
     ) -> bool:
-        """Start to supervise a statement. Return whether a cached program may be used for it.
+        """Start supervising a statement, and return whether a cached program may be used for it.
 
-        One that was compiled for another schema may not, if the schema has costly calls: SQLite
-        would recompile it, with other views and triggers, after the limits have been chosen.
+        If the schema has costly calls, a program that was compiled for another schema must not be
+        used. SQLite would recompile it with different views and triggers after the limits were
+        chosen.
         """
         if not touched.is_analyzed:
             touched.costly_calls, touched.is_analyzed = CostlyCalls.of(sql), True
@@ -89,7 +90,7 @@ class ConnectionLimits:
         return not self._schema or touched.schema_token == self._schema_token
 
     def supervise_checks(self, deadline: Deadline | None) -> Execution:
-        """Supervise the server's own work on a foreign file, such as a restore, until ``end``."""
+        """Supervise the server's own work on an untrusted file, as in a restore, until ``end``."""
         self.execution = SUPERVISOR.start(self._connection, deadline)
         return self.execution
 
@@ -113,10 +114,10 @@ class ConnectionLimits:
             self._connection.limit(_LENGTH, allowance.value_bytes)
 
     def constant_bytes(self, sql: str, runs: Sequence[Any], worth_bytes: int) -> int:
-        """Return the size of the statement's largest literal or parameter, if over ``worth_bytes``.
+        """Return the size of the statement's largest literal or parameter.
 
-        SQLite does not copy a constant for each column that returns it, so its heap limit does not
-        bound such a row.
+        Values below ``threshold_bytes`` may be ignored. SQLite does not copy a constant for each
+        column that returns it, so its heap limit does not bound the size of such a row.
         """
         size_bytes = self.allowance.literal_bytes
         if 4 * len(sql) > worth_bytes:
@@ -128,7 +129,7 @@ class ConnectionLimits:
         return size_bytes
 
     def end(self) -> None:
-        """Stop supervising, and lift the limits. Idempotent."""
+        """Stop supervising the statement and restore the default limits. Idempotent."""
         if self.execution is not None:
             SUPERVISOR.finish(self.execution)
             self.execution = None
@@ -143,9 +144,10 @@ class ConnectionLimits:
             self._connection.limit(_LENGTH, VALUE_BYTES_MAX)
 
     def trim_caches(self, compiled_since_bytes: int | None) -> None:
-        """Bound what the connection retains after a statement.
+        """Limit the memory that the connection's caches retain after a statement.
 
-        ``compiled_since_bytes`` is the size of the heap before the statement, if it was compiled.
+        ``compiled_since_bytes`` is the heap size before the statement, or None if the statement was
+        not compiled.
         """
         if compiled_since_bytes is not None:
             grown_bytes = apsw.memory_used() - compiled_since_bytes
@@ -159,12 +161,12 @@ class ConnectionLimits:
             self._connection.release_memory()
 
     def _evict_programs(self) -> None:
-        """Push everything out of apsw's statement cache, which has no call to empty it."""
+        """Flush apsw's statement cache by running new statements; apsw has no call for that."""
         serial = self._connection.cache_stats()["misses"]
         for number in range(STATEMENT_CACHE):
             self._connection.execute(f"SELECT {serial}, {number} LIMIT 0")
 
     def schema_bytes(self) -> int:
-        """Return the size of the parsed schema, or of its text when last seen if that is more."""
+        """Return the size of the parsed schema, or of its SQL text if that is larger."""
         parsed_bytes = self._connection.status(apsw.SQLITE_DBSTATUS_SCHEMA_USED)[0]
         return max(parsed_bytes, self._schema_text_bytes)

@@ -1,7 +1,8 @@
-"""What SQLite keeps for a connection, in force on one that many users' connections share.
+"""Emulation of SQLite's per-connection state on a connection that many clients share.
 
-Each client keeps its own and sends it along, since any member may answer and all of them share one
-writer. A request ends with no deferred foreign key open, so those of one transaction may differ.
+Any member may serve a request, and all clients share one writer connection. Each client therefore
+keeps its own state and sends it with every request. No request ends with an unresolved deferred
+foreign key, so the requests of one batch may use different settings.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ import apsw
 
 
 class ConnectionState(NamedTuple):
-    """The pragmas and functions of these names, as they are for one user's connection."""
+    """The pragma settings and counters of one client's connection, named as in SQLite."""
 
-    foreign_keys: bool | None = None  # None: as the database says
+    foreign_keys: bool | None = None  # None: use the database's default
     recursive_triggers: bool = False
     ignore_check_constraints: bool = False
     legacy_alter_table: bool = False
@@ -24,22 +25,22 @@ class ConnectionState(NamedTuple):
     changes: int = 0
     total_changes: int = 0
     data_version: int = 0
-    is_older: bool = False  # the client knows no such state, and that foreign keys always hold
+    is_older: bool = False  # the client sends no state and expects foreign keys to be enforced
     qualify_columns: bool = False  # result columns that come from a table are named table.column
 
 
-SWITCHES = ConnectionState._fields[1:4]  # pragmas that are off unless a connection asks for them
+SWITCHES = ConnectionState._fields[1:4]  # pragmas that are off unless a client enables them
 
 
-# No call sets what changes() tells in SQLite, only a statement that changes so many rows.
+# SQLite has no call to set the result of changes(); only a statement that changes rows can.
 _COUNTER: Final = "_dqlite_counter"
 _COUNT: Final = f"""WITH RECURSIVE rows(n) AS (VALUES(1) UNION ALL SELECT n + 1 FROM rows)
     INSERT INTO {_COUNTER} SELECT n FROM rows LIMIT ?"""  # noqa: S608
-_HANDED_MAX: Final = 1009  # rows, a millisecond; no number that is likely
+_HANDED_MAX: Final = 1009  # inserting this many rows takes a millisecond; unlikely as a real count
 
 
 class _Counter:
-    """A virtual table that takes rows and keeps none, and the module that it is of."""
+    """A virtual table that discards inserted rows. The object is also its own module."""
 
     def Connect(self, *_: object) -> tuple[str, Any]:  # noqa: N802 - apsw's names
         return "CREATE TABLE counter(n)", self
@@ -48,7 +49,7 @@ class _Counter:
         return 1
 
     def Disconnect(self) -> None:  # noqa: N802
-        """Nothing is held."""
+        """Do nothing: the table has no resources."""
 
 
 DATA_VERSION: Final = "pragma_data_version"
@@ -89,28 +90,29 @@ class _DataVersion:
         return self.value
 
     def Close(self) -> None:  # noqa: N802
-        """Nothing is held."""
+        """Do nothing: the table has no resources."""
 
     Disconnect = Close
 
 
 class StateInForce:
-    """Lets a connection of ours behave as the one of whoever is served."""
+    """Makes a shared server connection behave like the connection of the client being served."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self._keys_hold = connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, -1) == 1
         self._settings = (self._keys_hold, *(False for _ in SWITCHES))
         self._changes = 0
-        self._handed: int | None = None  # what SQLite tells in place of ``_changes``, if it does
+        # The value that SQLite reports in place of ``_changes``, if any.
+        self._handed: int | None = None
         self._has_counter = False
         self._changes_before = 0
-        # Tables of foreign keys that nobody asked for lose no rows with another table: programs
-        # that copy a table to alter it would not expect it.
+        # If the client did not enable foreign keys itself, DROP TABLE must not delete rows of other
+        # tables. Programs that alter a table by copying it would not expect that.
         self.drops_alone = False
         self.qualify_columns = False
         self._data_version = _DataVersion()
-        module: Any = self._data_version  # apsw's types want methods that are never called here
+        module: Any = self._data_version  # apsw's types require methods that are never called here
         connection.create_module(
             DATA_VERSION, module, eponymous=True, eponymous_only=True, read_only=True
         )
@@ -118,14 +120,14 @@ class StateInForce:
             connection.create_scalar_function(name, answer, 0, flags=apsw.SQLITE_INNOCUOUS)
 
     def put(self, state: ConnectionState) -> None:
-        """Make ``state`` hold from now on."""
+        """Apply a client's connection state to the shared connection."""
         keys = state.foreign_keys
         self.drops_alone = keys is None
         self.qualify_columns = state.qualify_columns
         if keys is None:
             keys = self._keys_hold or state.is_older
         wanted = (keys, *state[1:4])
-        if wanted != self._settings:  # SQLite compiles all statements anew then
+        if wanted != self._settings:  # changing a setting makes SQLite recompile all statements
             self.enforce_keys(keys)
             for name, value, held in zip(SWITCHES, wanted[1:], self._settings[1:], strict=True):
                 if value != held:
@@ -138,16 +140,16 @@ class StateInForce:
 
     @property
     def keys_hold(self) -> bool:
-        """Whether foreign keys are enforced now."""
+        """Whether foreign keys are currently enforced."""
         return self._settings[0]
 
     def enforce_keys(self, value: bool) -> None:
-        """Enforce foreign keys or not; unlike the pragma, this works inside a transaction."""
+        """Enable or disable foreign keys. Unlike the pragma, this works inside a transaction."""
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(value))
 
     @contextmanager
     def unseen(self) -> Iterator[None]:
-        """Statements within it are ours: what the user's functions answer stays as it is."""
+        """Run server statements without affecting the client's last rowid and total changes."""
         connection = self._connection
         rowid = connection.last_insert_rowid()
         before = connection.total_changes()
@@ -156,22 +158,22 @@ class StateInForce:
         self._changes_before -= connection.total_changes() - before
 
     def counted(self, changes: int) -> None:
-        """A statement has run that changes rows, and changed so many."""
+        """Record that the client's last INSERT, UPDATE or DELETE changed ``changes`` rows."""
         self._changes = changes
         if self._handed is not None:
             self._handed = self._connection.changes()
 
     def hand_over(self) -> None:
-        """Let SQLite itself know the number for the statement that is to begin.
+        """Make SQLite's own changes() counter match the client's before a statement runs.
 
-        Within triggers it tells what their own statements have changed, and the number from before
-        again when they have ended. Nobody else can know which of them asks.
+        Inside a trigger, changes() counts the trigger's own statements, and returns to the earlier
+        value afterwards. Only SQLite knows whether a call comes from inside a trigger.
         """
         self._handed = min(self._changes, _HANDED_MAX)
         if self._connection.changes() == self._handed:
             return
         if not self._has_counter:
-            module: Any = _Counter()  # apsw's types want methods that are never called here
+            module: Any = _Counter()  # apsw's types require methods that are never called here
             self._connection.create_module(
                 _COUNTER, module, eponymous=True, eponymous_only=True, read_only=False
             )
@@ -180,7 +182,7 @@ class StateInForce:
             self._connection.execute(_COUNT, (self._handed,))
 
     def take_back(self) -> None:
-        """The statement has ended: what SQLite tells may be another user's from now on."""
+        """Stop using SQLite's changes() counter, which other clients will change next."""
         self._handed = None
 
     def _tell(self, *_: object) -> int:
@@ -190,5 +192,5 @@ class StateInForce:
         return self._changes if told == self._handed else told
 
     def total_changes(self, *_: object) -> int:
-        """Return what the function of this name tells the user."""
+        """Return the result of total_changes() for the current client."""
         return self._changes_before + self._connection.total_changes()

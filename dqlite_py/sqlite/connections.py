@@ -1,6 +1,6 @@
-"""How connections are opened, and what their errors mean.
+"""Opening and configuring SQLite connections, and translating their errors.
 
-Every setting that replication rests on is here.
+All connection settings that replication depends on are in this module.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from dqlite_py.vfs.sums import DamagedPageError
 from dqlite_py.vfs.wal import NodeVFS
 
 SQLITE_VERSION: Final[str] = apsw.sqlite_lib_version()
-STATEMENT_CACHE: Final = 64  # compiled statements of one connection
+STATEMENT_CACHE: Final = 64  # compiled statements per connection
 _CORRUPT = (apsw.CorruptError, apsw.NotADBError, apsw.FormatError)
 _DISK = (apsw.IOError, apsw.FullError, apsw.CantOpenError)
 _LOCKS = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError)
 
 
 def open_bare(vfs: NodeVFS, path: str) -> apsw.Connection:
-    """Open a connection that has run no SQL, so that it has not looked at the file yet."""
+    """Open a connection without running any SQL, so that it has not read the file yet."""
     return apsw.Connection(
         path,
         flags=apsw.SQLITE_OPEN_READWRITE,
@@ -44,18 +44,17 @@ def open_bare(vfs: NodeVFS, path: str) -> apsw.Connection:
 def open_configured(
     vfs: NodeVFS, path: str, *, cache_kib: int, query_only: bool, foreign_keys: bool
 ) -> apsw.Connection:
-    """Open a connection for SQL, with a page cache of at most ``cache_kib`` KiB.
+    """Open and configure a connection for SQL, with a page cache of at most ``cache_kib`` KiB.
 
-    Users' statements say whether ``foreign_keys`` hold for them: see ``Statements``.
-
-    It never checkpoints by itself, and has read the schema, so that the WAL is open. Raises
-    InvariantBroken if a setting does not hold.
+    The connection never checkpoints automatically. It has read the schema, so its WAL is open.
+    ``foreign_keys`` is only the default; ``StatementRunner`` sets it for each client. Raises
+    InvariantBroken if a setting did not take effect.
     """
     connection = open_bare(vfs, path)
     try:
         _configure(connection, cache_kib, query_only=query_only, foreign_keys=foreign_keys)
     except BaseException:
-        connection.close()  # whoever keeps the error would keep it open, and with it the wal-index
+        connection.close()  # a retained traceback would keep it open, and the wal-index too
         raise
     return connection
 
@@ -67,15 +66,15 @@ def _configure(
     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
     connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
-    # One plan for a statement whatever is bound to it. Otherwise SQLite looks at the value bound to
-    # a comparison of a key, and compiles the statement again whenever another one is bound.
+    # Use one query plan regardless of the bound values. Otherwise SQLite inspects a value that is
+    # compared with a key, and recompiles the statement whenever that value changes.
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
-    # One pragma a call, each fetched to its end: SQLite runs several in one string only as far as
-    # their rows are taken.
+    # Run one pragma per call and fetch all of its rows. SQLite runs several statements in one
+    # string only as far as their rows are fetched.
     for name, value in (
         ("synchronous", 1),  # NORMAL: only checkpoints sync the database file
         ("wal_autocheckpoint", 0),
-        ("temp_store", 1),  # FILE: the index of a large table is sorted there
+        ("temp_store", 1),  # FILE: building an index on a large table sorts on disk
         ("cache_size", -cache_kib),
         ("foreign_keys", int(foreign_keys)),
         ("query_only", int(query_only)),
@@ -103,14 +102,15 @@ def without_views(connection: apsw.Connection) -> Iterator[None]:
 
 
 def translate(error: apsw.Error, path: str) -> DqliteError:
-    """Return our error for SQLite's: StatementFailed when the request is to blame, else Fatal.
+    """Translate a SQLite error: to StatementFailed if the request caused it, otherwise to Fatal.
 
-    A lock conflict is Fatal: each database has one writer, so there is nobody to conflict with.
+    A lock conflict is Fatal, because each database has only one writer and cannot have conflicts.
     """
     if isinstance(error, DamagedPageError):
         return DamagedPage(path=path, detail=str(error), page=error.number)
     if getattr(error, "extendedresult", None) == apsw.SQLITE_CORRUPT_VTAB:
-        return StatementFailed(detail=str(error))  # the rows of its shadow tables, not the file
+        # The shadow tables' rows are inconsistent; the file is intact.
+        return StatementFailed(detail=str(error))
     if isinstance(error, TemporaryFileFailed):
         return StatementFailed(detail=str(error))
     if isinstance(error, apsw.NoMemError):
@@ -126,7 +126,7 @@ def translate(error: apsw.Error, path: str) -> DqliteError:
 
 
 def translate_at_open(error: apsw.Error, path: str) -> DqliteError:
-    """Like ``translate`` for an error while connections are opened, when no request is to blame."""
+    """Translate a SQLite error from opening a connection, which no request can have caused."""
     failure = translate(error, path)
     if isinstance(failure, StatementFailed) and not isinstance(failure, OutOfMemory):
         return CorruptFile(path=path, detail=f"{type(error).__name__}: {error}")

@@ -24,9 +24,9 @@ from dqlite_py.sqlite.parameters import (
     deduplicated,
 )
 
-VALUE_BYTES_MAX: Final = 48 << 20  # of one value or row; an entry of the log holds no more
+VALUE_BYTES_MAX: Final = 48 << 20  # of one value or row; the most that a log entry holds
 SHORT_PATTERN_BYTES: Final = 64  # a pattern up to this size can be matched against any value
-PATTERN_BYTES_MAX: Final = 50_000  # SQLite's own
+PATTERN_BYTES_MAX: Final = 50_000  # SQLite's default limit
 _COMPUTED_PATTERN_BYTES: Final = 1024
 _PATTERN_PRODUCT: Final = SHORT_PATTERN_BYTES * VALUE_BYTES_MAX
 _PATCH_PRODUCT: Final = 1 << 36
@@ -46,7 +46,7 @@ _FULL_TEXT_QUERY_BYTES: Final = 32 << 10  # FTS5 parses a query in quadratic tim
 _COMPUTED_QUERY_BYTES: Final = 128 << 10
 _COSTLY: Final = frozenset((*_REPLACEABLE, *_OPERATORS, *_PATCHES, *_SHAPES))
 _STEMS: Final = ("instr", "replace", "trim", "unhex", *_OPERATORS, "_patch", "geopoly")
-# Their result is about as large as their arguments together, at most.
+# The result of these functions is at most about as large as their arguments together.
 _TRANSPARENT: Final = frozenset(
     (
         "lower", "upper", "char", "trim", "ltrim", "rtrim", "concat", "coalesce", "ifnull",
@@ -56,7 +56,8 @@ _TRANSPARENT: Final = frozenset(
 _BEFORE_NAME: Final = frozenset((",", "(", "=", "select", "from", "join", "update", "where", "on"))
 _OPERAND_TOKENS_MAX: Final = 100  # a longer operand counts as computed
 _NUMBER_BYTES: Final = 26  # of any number as text
-_LONG_TEXT_BYTES: Final = 8 << 10  # a literal in a shorter text fits in every column of a row
+# A literal in a shorter text is small enough for every column of a row.
+_LONG_TEXT_BYTES: Final = 8 << 10
 # The objects of a schema that can have costly calls, long literals, or deep nesting.
 _SCHEMA_OBJECTS: Final = f"""SELECT CAST(type AS BLOB), CAST(name AS BLOB), CAST(tbl_name AS BLOB),
     CAST(sql AS BLOB) FROM main.sqlite_schema WHERE octet_length(sql) > {_LONG_TEXT_BYTES}
@@ -71,23 +72,24 @@ TOKENS: Final = re.compile(
 
 
 class Operand(NamedTuple):
-    """A constant argument: the size of its literals, and the numbers of its parameters."""
+    """A constant function argument: the size of its literals, and its parameter numbers."""
 
     literal_bytes: int
     parameters: tuple[int, ...]
 
 
 class Allowance(NamedTuple):
-    """The limits under which no single function call of a statement takes long."""
+    """The size limits and function replacements that keep each call in a statement short."""
 
     value_bytes: int = VALUE_BYTES_MAX
     pattern_bytes: int = SHORT_PATTERN_BYTES
-    replaced: frozenset[str] = frozenset()  # built-in functions
+    replaced: frozenset[str] = frozenset()  # built-in functions to replace
     literal_bytes: int = 0  # of the longest literal in a view
-    full_text_bytes: int = VALUE_BYTES_MAX  # replaces ``value_bytes`` if it uses an FTS5 table
+    # Replaces ``max_value_bytes`` if the statement uses an FTS5 table.
+    full_text_bytes: int = VALUE_BYTES_MAX
 
     def joined(self, other: Allowance) -> Allowance:
-        """Return the limits for a statement that does what both describe."""
+        """Return the limits for a statement that needs both these limits and ``other``."""
         if other is UNRESTRICTED:
             return self
         return Allowance(
@@ -99,7 +101,7 @@ class Allowance(NamedTuple):
         )
 
     def explain(self, message: str) -> str:
-        """Add the reason to a message of SQLite that one of these limits has caused."""
+        """Add an explanation to a SQLite error message if one of these limits caused the error."""
         if message == "string or blob too big" and self.value_bytes < VALUE_BYTES_MAX:
             return (
                 f"{message}: values and rows can have {self.value_bytes} bytes in a statement "
@@ -115,7 +117,7 @@ UNRESTRICTED: Final = Allowance()
 
 
 class CostlyCalls:
-    """The calls of such functions in one SQL text."""
+    """The calls in one SQL text to functions whose cost is the product of two argument sizes."""
 
     __slots__ = ("_calls", "_names")
 
@@ -133,7 +135,7 @@ class CostlyCalls:
 
     @classmethod
     def of(cls, sql: str) -> CostlyCalls | None:
-        """Return the calls in a text, or None if it has none."""
+        """Return the costly calls in ``sql``, or None if it has none."""
         lowered = sql.lower()
         for stem in _STEMS:
             if stem in lowered:
@@ -142,7 +144,7 @@ class CostlyCalls:
         return None
 
     def allowance(self, parameters: Any = ()) -> Allowance:
-        """Return the limits for one run of the text with these values."""
+        """Return the limits for running the statement with these parameter values."""
         allowance = UNRESTRICTED
         for name, operand in self._calls:
             size_bytes = None if operand is None else self._size(operand, parameters)
@@ -160,7 +162,7 @@ class CostlyCalls:
 
 
 def _allowance(name: str, size_bytes: int | None) -> Allowance:
-    """Return the limits for one call whose argument has this size, or is computed."""
+    """Return the limits for one call, given its argument's size (None if it is computed)."""
     if name in _REPLACEABLE:
         if size_bytes is not None and size_bytes <= _REPLACEABLE[name]:
             return UNRESTRICTED
@@ -194,7 +196,7 @@ def longest_literal(sql: str) -> int:
 
 
 def tokens_of(sql: str) -> list[str]:
-    """Return the tokens of a text as SQLite splits it, without blanks and comments."""
+    """Split ``sql`` into tokens as SQLite does, omitting whitespace and comments."""
     return deduplicated(found[1] for found in TOKENS.finditer(sql) if found[1])
 
 
@@ -203,7 +205,7 @@ def _is_bound(word: str) -> bool:
 
 
 def _arguments(tokens: Sequence[str]) -> Iterable[tuple[str, int, bool]]:
-    """Yield each costly call: its name, where its costly argument starts, and its syntax."""
+    """Yield each costly call: its name, its costly argument's start, and if it is an operator."""
     open_calls: list[str] = []  # for each open parenthesis: the call that awaits its first comma
     name = ""
     for at, word in enumerate(tokens):
@@ -274,15 +276,15 @@ class SchemaCosts:
     ) -> None:
         """``objects`` has the type, name, table and SQL of each table, index, view and trigger.
 
-        Texts that the ``earlier`` schema had too are not analyzed again.
+        Definitions that were already in the ``earlier`` schema are not analyzed again.
         """
         known = {} if earlier is None else earlier.by_text
-        self.by_text: dict[int, Allowance] = {}  # by the hash of the text
+        self.by_text: dict[int, Allowance] = {}
         self._by_name: dict[str, Allowance] = {}
         self._of_tables = UNRESTRICTED
-        self.replaced: frozenset[str] = frozenset()  # built-in functions
+        self.replaced: frozenset[str] = frozenset()  # built-in functions to replace
         self._fts5_tables: set[str] = set()
-        self.older_fts_tables: set[str] = set()  # of FTS3 and FTS4
+        self.older_fts_tables: set[str] = set()
         for kind, name, table, sql in objects:
             if kind == "table" and (fts := _FTS_MODULE.search(sql)):
                 (self._fts5_tables if fts[1] == "5" else self.older_fts_tables).add(name.lower())
@@ -317,13 +319,16 @@ def _of_definition(sql: str) -> Allowance:
 
 
 def schema_text_bytes(connection: Any) -> int:
-    """Return the size of all definitions, whose comments and parentheses take no parsed memory."""
+    """Return the size of the schema's SQL text, including comments, which take no parsed memory."""
     query = "SELECT total(octet_length(sql) + octet_length(name)) FROM main.sqlite_schema"
     return int(connection.execute(query).fetchall()[0][0])
 
 
 def schema_objects(connection: Any) -> Iterable[tuple[str, str, str, str]]:
-    """Yield the input of ``SchemaCosts``. The texts need not be valid UTF-8."""
+    """Yield type, name, table and SQL of the schema objects that may need limits.
+
+    Invalid UTF-8 in the definitions is replaced.
+    """
     for row in connection.execute(_SCHEMA_OBJECTS):
         kind, name, table, sql = ((part or b"").decode(errors="replace") for part in row)
         yield kind.lower(), name, table, sql

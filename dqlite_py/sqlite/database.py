@@ -64,11 +64,11 @@ __all__ = ["BatchOutcome", "CheckpointResult", "Database", "Position"]
 
 T = TypeVar("T")
 UNLIMITED_BYTES: Final = 1 << 50
-READ_BYTES_MAX: Final = 128 << 10  # of the file at once: apsw keeps the GIL meanwhile
+READ_BYTES_MAX: Final = 128 << 10  # per read, because apsw holds the GIL while it reads
 
 
 class BatchOutcome(NamedTuple):
-    """What a batch came to: a result or DqliteError for each job; the pages, None if unchanged."""
+    """The result or DqliteError of each job in a batch, and its changed pages (None if none)."""
 
     results: list[Any]
     batch: FrameBatch | LargeCommit | None
@@ -76,14 +76,14 @@ class BatchOutcome(NamedTuple):
 
 
 def _nothing() -> None:
-    """Hook of reads that need none."""
+    """Do nothing. This is the default ``first_step`` hook of a read."""
 
 
 def _require_pages(path: str, file: apsw.VFSFile, wal: VirtualWal, index: WalIndex) -> None:
     """Raise CorruptFile if a page of the database is neither in the file nor in the WAL.
 
-    Only after replay does a crash in a checkpoint leave no such page. SQLite would read it as
-    zeros, or take a file without its last pages for a smaller database.
+    Call this after the replay, which restores the pages that an interrupted checkpoint did not
+    write. SQLite would read a missing page as zeros, or a truncated file as a smaller database.
     """
     size_bytes, (frames, page_count) = file.xFileSize(), index.end()
     page_count = page_count or page_count_of(file.xRead(HEADER_BYTES, 0))
@@ -95,12 +95,12 @@ def _require_pages(path: str, file: apsw.VFSFile, wal: VirtualWal, index: WalInd
 
 
 class Database:
-    """A database file, its virtual WAL and its connections.
+    """One replicated database: its file, its virtual WAL and its connections.
 
-    First it replays: only ``inject`` is allowed. ``open_sql`` ends that. Blocking methods belong to
-    the one writer thread unless they say otherwise; readers never wait for it. This process never
-    opens the file but through SQLite, because closing any other descriptor would drop SQLite's lock
-    on it.
+    A new database is in replay mode, in which only frames can be injected. ``open_sql`` ends the
+    replay. Blocking methods must run on the single writer thread unless documented otherwise, and
+    readers never wait for that thread. The process opens the file only through SQLite, because
+    closing any other descriptor of the file would release SQLite's POSIX lock.
     """
 
     def __init__(
@@ -117,45 +117,45 @@ class Database:
         writer_cache_kib: int = 4096,
         reader_cache_kib: int = 1024,
     ) -> None:
-        """Lock the file and describe an empty WAL. ``page_size`` is in bytes.
+        """Lock the database file and start with an empty WAL. ``page_size`` is in bytes.
 
-        Without a ``clock`` every read under way counts as old in ``interrupt_readers``.
+        Without a ``clock``, ``interrupt_readers`` treats every running read as old. A commit that
+        changes more than ``large_commit_bytes`` of pages is returned as a LargeCommit, and its
+        pages beyond that size go to ``overflow``, if given. Pages read from the file are verified
+        against ``checksums``, and a mismatch raises DamagedPage.
 
-        A commit that changes more than ``large_bytes`` of pages comes as a LargeCommit, and what
-        it has beyond them goes into ``overflow``, where there is one.
-
-        Pages read from the file are held against ``sums``: DamagedPage is raised for one that is
-        not what was written there.
-
-        Raises CorruptFile if the file is no database of that page size in WAL format or another
-        program left files beside it, DiskFailed if it can not be opened or is in use elsewhere.
+        Raises CorruptFile if the file is not a WAL-mode database with this page size, or if another
+        program left journal files next to it. Raises DiskFailed if it cannot be opened or is in
+        use.
         """
         self.path, self.page_size, self._clock = path, page_size, clock
         self._writer_cache_kib, self._reader_cache_kib = writer_cache_kib, reader_cache_kib
         self._wal = VirtualWal(page_size, overflow)
         self._large_frames = large_bytes // page_size
         self._kept_frames = self._large_frames if overflow is not None else NO_LIMIT
-        self._ahead = self.batches_ahead = 0  # frames of an unfinished commit; batches with them
+        self._ahead = self.batches_ahead = 0  # of an unfinished multi-part commit
         self._reader_count = 0
-        self._captured_on = Position(0, 0, 0)  # what the newest commit changed
-        # On which state the newest delta of a page rests, for those since the last checkpoint.
+        self._captured_on = Position(0, 0, 0)  # the state that the latest commit was applied to
+        # For each page with a delta since the last checkpoint: the position its latest delta is
+        # based on.
         self._deltas: dict[int, Position] = {}
-        self._damage: CorruptFile | None = None  # on which a delta rests
+        # The error from reading the page that a delta is based on.
+        self._damage: CorruptFile | None = None
         self.sums = sums or PageSums(page_size)
         self._vfs = DatabaseVFS(self._wal, open_main_file or open_real_file, self.sums, temporary)
         self._vfs.refuse_foreign_files(path)
         self._opened: OpenConnections | None = None
         self._replaying, self._dormant, self._closed = True, False, False
         self._keys_hold = False  # read from the first page whenever the connections are opened
-        self._held: Position | None = None  # where a transaction over several calls began
+        self._held: Position | None = None  # of the open interactive transaction
         self._holds = Holds()
-        self.budget: Budget | None = None  # of the transactions that begin from now on
+        self.budget: Budget | None = None  # applies to transactions that begin later
         self._open_locker()
         self._position = self._committed = self._end()
 
     @staticmethod
     def create_genesis(page_size: int) -> bytes:
-        """Return the first content of a database file, equal on all members."""
+        """Return the initial content of a database file, which is identical on all members."""
         return genesis_image(page_size)
 
     def _open_locker(self) -> None:
@@ -176,42 +176,44 @@ class Database:
             self._vfs.unregister()
             raise CorruptFile(path=self.path, detail=f"page size {found}, not {self.page_size}")
         self._index = WalIndex(self._locker, self.page_size)
-        self._vfs.refuse_foreign_files(self.path)  # also: the index is not in a -shm file
-        # The file may be longer than the database, see ``copy_image``, and on this member alone: an
-        # entry of the log must not count what is behind the end.
+        # Also verifies that the wal-index is not in a -shm file.
+        self._vfs.refuse_foreign_files(self.path)
+        # The file may be longer than the database on this member only (see ``copy_file``). A log
+        # entry must not count the pages beyond the end.
         self._index.initialise(page_count_of(header))
 
-    # --- life -------------------------------------------------------------------------------------
+    # --- opening and closing ----------------------------------------------------------------------
     def open_sql(self, readers: int) -> None:
-        """End replay: open the writer, the checkpointer, ``readers`` read connections and one more.
+        """End the replay and open the writer, ``readers`` pooled readers and the event loop's
+        reader.
 
-        Raises CorruptFile or DiskFailed if SQLite can not read the database.
+        Raises CorruptFile or DiskFailed if SQLite cannot read the database.
         """
         self.end_replay(readers)
         self.wake()
 
     def end_replay(self, readers: int) -> None:
-        """Like ``open_sql``, but open the connections only for the first batch or ``wake``."""
+        """End the replay, but open no connection until a write or ``ensure_connections``."""
         if self._opened is not None:
             raise InvariantBroken(detail="the database is open for SQL already")
-        self.sums.forget(self._wal.numbers)  # what a checkpoint that did not end has left there
+        self.sums.forget(self._wal.numbers)  # an interrupted checkpoint may have torn these pages
         self._replaying = False
         self._reader_count = readers
         self._dormant = True
 
     @property
     def dormant(self) -> bool:
-        """Whether a reader must have ``wake`` called first; callable from any thread."""
+        """Whether the connections are closed until ``ensure_connections`` is called. Thread-safe."""
         return self._dormant
 
     def wake(self) -> None:
-        """Open the connections unless they are; raises what ``open_sql`` does."""
+        """Open the connections if the database is dormant. Raises CorruptFile or DiskFailed."""
         if self._dormant:
             self._open_connections()
             self._dormant = False
 
     def rest(self) -> None:
-        """Close the connections until somebody wants one again, unless one is in use."""
+        """Close all connections until they are needed again. Does nothing if one is in use."""
         opened = self._opened
         if opened is not None and self._held is None and not opened.readers.in_use:
             try:
@@ -223,10 +225,10 @@ class Database:
             self._dormant = True
 
     def close(self) -> None:
-        """Close everything without a checkpoint; what is not in the file is in the Raft log.
+        """Close the database without a checkpoint; changes not in the file are in the Raft log.
 
-        Raises ReadersBusy, having interrupted them, while a reader or a checkpoint is at work. Once
-        it has succeeded it does nothing: whoever asked first may have been cancelled meanwhile.
+        If a read or a checkpoint is running, this interrupts the reads and raises ReadersBusy.
+        Calls after a successful one do nothing, because the first caller may have been cancelled.
         """
         if self._closed:
             return
@@ -235,17 +237,17 @@ class Database:
             raise ReadersBusy
         try:
             self._close_connections()
-            self._closed = True  # and nobody gets that lock any more
+            self._closed = True  # the checkpoint lock is never released
         finally:
             if not self._closed:
                 self._index.unlock(CHECKPOINT_LOCK)
-        self._wal.drop_from(0)  # and the file of its overflow
+        self._wal.drop_from(0)  # this also frees the overflow files
         self._index.unmap()
         self._locker.close()
         self._vfs.unregister()
 
     def _open_connections(self) -> None:
-        """Open all of them; if one can not be opened, none stays open."""
+        """Open all connections. If one cannot be opened, none stays open."""
         try:
             _require_pages(self.path, self._file, self._wal, self._index)
             self._keys_hold = keys_hold(self._first_page())
@@ -273,14 +275,14 @@ class Database:
         return self._file.xRead(self.page_size, 0) if frame is None else self._wal.image(frame)
 
     def _close_connections(self) -> None:
-        """Close all of them; raises ReadersBusy as ``OpenConnections.close`` does."""
+        """Close all connections. Raises ReadersBusy like ``OpenConnections.close``."""
         if self._opened is not None:
             self._opened.close()
             self._opened = None
 
     @contextmanager
     def _no_checkpoint(self) -> Iterator[None]:
-        """Keep checkpoints out, one's own aside. Raises ReadersBusy while one is at work."""
+        """Hold the checkpoint lock. Raises ReadersBusy if it is already held."""
         if not self._index.try_lock(CHECKPOINT_LOCK):
             raise ReadersBusy
         try:
@@ -294,13 +296,13 @@ class Database:
         return Position(self._wal.generation, self._wal.forgotten + frames, page_count)
 
     def position(self) -> Position:
-        """Return where the WAL ends now; callable from any thread."""
+        """Return the current end of the WAL, including speculative frames. Thread-safe."""
         return self._position
 
     def set_committed(self, position: Position) -> None:
-        """Declare everything up to ``position`` committed by Raft; callable from any thread.
+        """Record that Raft has committed all frames up to ``position``. Thread-safe.
 
-        Positions come in the order in which ``execute_batch`` returned them.
+        Positions must be passed in the order in which ``execute_batch`` returned them.
         """
         committed, end = self._committed, self._position
         ordered = committed.max_frame <= position.max_frame <= end.max_frame
@@ -310,33 +312,33 @@ class Database:
 
     @property
     def speculative(self) -> bool:
-        """Tell whether the WAL holds frames that are not committed; callable from any thread."""
+        """Whether the WAL has frames that Raft has not committed yet. Thread-safe."""
         return self._position != self._committed
 
     @property
     def wal_bytes(self) -> int:
-        """Memory held by the virtual WAL, in bytes; callable from any thread."""
-        wal = self._wal  # a page that was given up counts a quarter, for the log still has it
+        """The memory used by the virtual WAL, in bytes. Thread-safe."""
+        wal = self._wal  # a pruned page counts as a quarter, because the Raft log still has it
         return (len(wal.images) - wal.overflowing - wal.superseded * 3 // 4) * wal.frame_bytes
 
     @property
     def overflows(self) -> bool:
-        """Whether a checkpoint can free pages in the overflow; callable from any thread."""
+        """Whether the overflow files have frames that a checkpoint could free. Thread-safe."""
         return self._wal.overflowing > 0 and not self._ahead
 
     @property
     def saved_bytes(self) -> int:
-        """What the WAL holds though the file has it: readers may need it; from any thread."""
+        """The size of the checkpointed frames that the WAL retains for readers. Thread-safe."""
         return self._wal.saved * self._wal.frame_bytes
 
     @property
     def size_bytes(self) -> int:
-        """The database's size in bytes, speculation included; callable from any thread."""
+        """The size of the database in bytes, including speculative changes. Thread-safe."""
         return self._index.end()[1] * self.page_size or self._file.xFileSize()
 
     @property
     def checkpoint_bytes(self) -> int:
-        """The disk space that a checkpoint needs for growth and undo pages; from any thread."""
+        """The disk space that the next checkpoint needs for growth and undo pages. Thread-safe."""
         if self._wal.saved == self._index.max_frame:
             return 0
         try:
@@ -347,18 +349,20 @@ class Database:
 
     # --- writing ----------------------------------------------------------------------------------
     def inject(self, batch: FrameBatch) -> Position:
-        """Make a committed batch visible to readers; return the new end, which is committed.
+        """Append a committed batch to the WAL, make it visible, and return the new end of the WAL.
 
-        Allowed from the start. Raises InvariantBroken if there is speculation or a local write.
+        This is also allowed during replay. Raises InvariantBroken if there are speculative frames
+        or a local write transaction is open.
         """
         self._inject(batch, is_last=True)
         self._ahead = self.batches_ahead = 0
         return self._position
 
     def inject_ahead(self, batch: FrameBatch) -> None:
-        """Put some pages of a committed transaction in place; ``inject`` shows them with its last.
+        """Append part of a large committed transaction to the WAL without making it visible.
 
-        Until then they can be taken back, see ``forget_ahead``. Raises like ``inject``.
+        ``inject_commit`` appends the last part and publishes all parts. Until then
+        ``discard_staged_frames`` can remove them. Raises like ``inject_commit``.
         """
         self._ahead = self._inject(batch, is_last=False)
         self.batches_ahead += 1
@@ -375,11 +379,11 @@ class Database:
         return ahead
 
     def put_aside(self) -> None:
-        """Keep on the disk what arrives from now on: no checkpoint will make room in memory."""
+        """Put all further frames in the overflow files, because no checkpoint will free memory."""
         self._kept_frames = 0
 
     def forget_ahead(self) -> None:
-        """The last pages of what ``inject_ahead`` was given will never come."""
+        """Remove the frames added by ``stage_frames``, whose last part will never arrive."""
         if self._ahead:
             self._ahead = self.batches_ahead = 0
             self._wal.drop_from(self._index.max_frame)
@@ -393,11 +397,12 @@ class Database:
         max_frames_bytes: int = UNLIMITED_BYTES,
         refuses_first: bool = False,
     ) -> BatchOutcome:
-        """Execute ``jobs`` in one transaction, each wholly or not, and take the resulting pages.
+        """Run ``jobs`` in one transaction, each atomically, and capture the changed pages.
 
-        The outcome is visible to readers at once but speculative until ``set_committed``. Raises
-        BatchTooLarge when several jobs together would change more than ``max_frames_bytes`` of
-        pages: nothing has happened then, and fewer may be tried. See ``BatchRunner.run``.
+        The changes are immediately visible to readers, but speculative until ``set_committed``.
+        Raises BatchTooLarge if several jobs together would change more than ``max_frames_bytes`` of
+        pages. Nothing has changed then, and the caller may retry with fewer jobs. See
+        ``BatchRunner.run``.
         """
         runner, before = self._writing()
         max_frames = max(1, max_frames_bytes // self.page_size)
@@ -414,7 +419,7 @@ class Database:
         return BatchOutcome(results, batch, self._position)
 
     def _writing(self) -> tuple[BatchRunner, Position]:
-        """Return what runs a transaction that begins now, and where."""
+        """Prepare the WAL for a new transaction, and return its runner and start position."""
         if self._dormant:
             self.wake()
         opened, position = self._opened or self._sql(), self._position
@@ -431,18 +436,18 @@ class Database:
         return opened.runner, position
 
     def _thin_out(self) -> None:
-        """Free pages that committed frames have again later: each write changes an index's."""
-        end = self._committed  # before a look at holds, for those to come must not be older
+        """Free page images that later committed frames supersede; index pages change very often."""
+        end = self._committed  # read before the pins, so that a later pin cannot be older
         held = self._holds.latest() or Position(self._wal.generation, 0, 0)
         if end.generation == held.generation == self._wal.generation:
             forget_superseded(self._wal, self._index, self._place(held), self._place(end))
 
     def _place(self, position: Position) -> int:
-        """Return how many frames of those held are up to ``position``. For the writer."""
+        """Return the number of retained WAL frames up to ``position``. Writer thread only."""
         return position.max_frame - self._wal.forgotten
 
     def _ended(self, before: Position, done: bool) -> FrameBatch | LargeCommit | None:
-        """Take the frames of the transaction that began at ``before``; None if it has no effect."""
+        """Capture the frames of the transaction that began at ``before``; None if it wrote none."""
         wal, first = self._wal, self._place(before)
         end, page_count = self._index.end()
         if not done or end == first:
@@ -455,13 +460,13 @@ class Database:
         self._captured_on, self._position = before, self._end()
         return batch
 
-    # --- pages as what is new in them -------------------------------------------------------------
+    # --- page deltas ------------------------------------------------------------------------------
     def encode_deltas(self, batch: FrameBatch) -> bytes:
-        """Return the byte form of the newest commit for whoever has the state before it.
+        """Encode the latest commit as deltas against the previous state of its pages.
 
-        What lies behind the end of the database may differ between members, so no delta rests on
-        that. Nor on a page of the file that nobody has summed up: if it has rotted here, all others
-        would lose it.
+        Two kinds of pages are encoded in full. Pages beyond the end of the database may differ
+        between members. A page of the file without a checksum may be damaged on this member, and
+        then no other member could decode its delta.
         """
         page_count = self._captured_on.page_count
         before, sums = self._before(self._captured_on), self.sums
@@ -474,15 +479,15 @@ class Database:
         return encode_deltas(batch, shared)
 
     def decode(self, data: bytes) -> FrameBatch:
-        """Return the commit that comes next, from either byte form.
+        """Decode the next commit, which is encoded as full pages or as deltas.
 
-        A page is LOST if this database does not have the state before it. ``inject`` takes it all
-        the same: whoever reads such a page meets a damaged one.
+        A page is LOST_PAGE if this database lacks the image that its delta is based on.
+        ``inject_commit`` accepts such a page, and reading it later reports it as damaged.
         """
         return decode(data, self._before(self._position))
 
     def inject_encoded(self, data: bytes) -> CorruptFile | None:
-        """``inject`` a commit from either byte form; return why a page is LOST, if one is."""
+        """Decode and inject a commit. Return an error if a page could not be reconstructed."""
         self._damage = None
         batch = self.decode(data)
         self.inject(batch)
@@ -497,13 +502,13 @@ class Database:
         return self._damage or CorruptFile(path=self.path, detail=detail)
 
     def lacks_pages(self) -> bool:
-        """Whether a page of the database is LOST, as it is by now."""
+        """Return whether the current version of any page is LOST_PAGE."""
         frames, page_count = self._index.end()
         images, newest = self._wal.images, self._wal.newest(frames)
         return any(images[at] == LOST for number, at in newest.items() if number <= page_count)
 
     def _before(self, end: Position) -> Before:
-        """Return what finds pages as they were at ``end``, and notes that they were asked for."""
+        """Return a function that reads pages as of ``end``, and records them as bases of deltas."""
         wal, noted = self._wal, self._deltas
         newest = wal.newest(self._place(end))
 
@@ -518,39 +523,39 @@ class Database:
 
         return before
 
-    # --- a transaction over several calls ---------------------------------------------------------
+    # --- interactive transactions -----------------------------------------------------------------
     def begin(self, max_frames_bytes: int = UNLIMITED_BYTES) -> None:
-        """Open a transaction that lasts until ``commit`` or ``abandon``.
+        """Begin an interactive transaction, which lasts until ``commit`` or ``abort_transaction``.
 
-        No batch may run meanwhile. Checkpoints may, as long as none has to empty the WAL.
+        No batch may run in the meantime. Checkpoints may run, but cannot empty the WAL.
         """
         runner, self._held = self._writing()
         runner.begin(self._place(self._held), max(1, max_frames_bytes // self.page_size))
 
     def within(self, job: Callable[[apsw.Connection], T]) -> T:
-        """Run a job in the open transaction and return its result; raise as its job does.
+        """Run ``job`` in the open transaction and return its result, or raise its error.
 
-        Some errors end the transaction: ask ``holds`` afterwards.
+        Some errors end the transaction, so check ``can_continue_transaction`` afterwards.
         """
         if self._held is None:
-            raise TransactionEnded  # a rollback came before
+            raise TransactionEnded  # a rollback has ended it
         return self._sql().runner.within(job)
 
     @property
     def held(self) -> bool:
-        """Whether a transaction was begun that has not ended; callable from any thread."""
+        """Whether an interactive transaction has begun and not yet ended. Thread-safe."""
         return self._held is not None
 
     @property
     def holds(self) -> bool:
-        """Whether the transaction that was begun can go on."""
+        """Whether an interactive transaction is open and SQLite has not rolled it back."""
         return self._held is not None and self._sql().writer.in_transaction
 
     def commit(self) -> BatchOutcome:
-        """Commit the open transaction and take its pages, speculative as those of a batch.
+        """Commit the interactive transaction and capture its pages, which are still speculative.
 
-        Raises RequestTooLarge with everything undone, InvariantBroken if a deferred foreign key
-        is not satisfied.
+        Raises RequestTooLarge after rolling everything back, and InvariantBroken if a deferred
+        foreign key is violated.
         """
         before, self._held = self._held, None
         if before is None:
@@ -564,10 +569,10 @@ class Database:
         return BatchOutcome([], batch, self._position)
 
     def replace(self, replacement: Replacement) -> BatchOutcome:
-        """Roll the open transaction back, and commit another file's pages in its place.
+        """Roll back the open transaction, and instead commit all pages of another database file.
 
-        The schema cookie grows, so every connection on every member reloads the schema. Raises as
-        ``write_pages`` does, with everything undone.
+        The schema cookie is incremented, so every connection on every member reloads the schema.
+        Raises like ``write_replacement_pages``, after rolling everything back.
         """
         schema_version: int = self.within(lambda writer: writer.pragma("schema_version"))
         self.abandon()
@@ -588,19 +593,19 @@ class Database:
         return BatchOutcome([], batch, self._position)
 
     def abandon(self) -> None:
-        """Roll the open transaction back, if there is one."""
+        """Roll back the interactive transaction, if one is open."""
         before, self._held = self._held, None
         if before is not None:
             self._sql().runner.undo()
             self._ended(before, False)
 
-    # --- taking back ------------------------------------------------------------------------------
+    # --- rollback and WAL restart -----------------------------------------------------------------
     def rollback_to_committed(self) -> Position:
-        """Take back all speculation; return the committed position, the new end.
+        """Discard all speculative frames, and return the committed position, the WAL's new end.
 
-        New reads are refused (ReadInterrupted) from the first attempt until it has succeeded.
-        Raises ReadersBusy, having interrupted readers, while one or a checkpoint is at work: call
-        again. Every connection is opened anew, so nothing prepared before survives.
+        If a read or a checkpoint is running, this interrupts the reads and raises ReadersBusy, and
+        the caller must retry. New reads fail with ReadInterrupted from the first attempt until one
+        succeeds. All connections are reopened, so no prepared statement survives.
         """
         if self._opened is not None:
             self.abandon()
@@ -615,14 +620,14 @@ class Database:
             rollback(self._wal, self._index, self._place(committed), committed.page_count)
         self._position = committed
         if was_open:
-            self._dormant = True  # unless they can be opened
+            self._dormant = True  # it stays dormant if the connections cannot be opened
             self.wake()
         return committed
 
     def restart_wal(self, *, briefly: bool = False) -> bool:
-        """Free the memory of what the file has, unless a reader or a transaction needs it.
+        """Free the checkpointed WAL frames, unless a reader or a transaction needs them.
 
-        Returns whether the WAL is empty now. The next write does it too, but only ``briefly``.
+        Returns whether the WAL is now empty. Every write also does this, with ``limit_pause``.
         """
         wal = self._wal
         if self._held is not None or self._ahead or self._closed:
@@ -642,54 +647,57 @@ class Database:
         first_step: Callable[[], None] = _nothing,
         stop: Stop | None = None,
     ) -> T:
-        """Run ``query`` in one read transaction; for reader threads, at most ``readers`` at once.
+        """Run ``query`` in one read transaction, on a reader thread with a pooled connection.
 
-        ``first_step`` runs when the snapshot is fixed, before ``query``: what it samples is at
-        least as new as all that ``query`` sees, which may be speculative. Raises ReadInterrupted
-        (run it again, unless ``stop`` was set), TooManyRequests, StatementFailed, or Fatal.
+        ``first_step`` runs after the snapshot is fixed and before ``query``. Any state that it
+        samples is therefore at least as new as the data that ``query`` sees, which may be
+        speculative.
+
+        Raises ReadInterrupted (retry unless ``stop`` was cancelled), TooManyRequests if all
+        connections are in use, StatementFailed or Fatal.
         """
         return SUPERVISOR.retrying(partial(self._sql().readers.read, query, first_step, stop))
 
     def read_statement(self, query: Callable[[apsw.Connection], T]) -> T:
-        """Like ``read`` for a query that is one statement, whose snapshot nobody has to know."""
+        """Like ``read``, for a single statement whose snapshot position the caller does not need."""
         return SUPERVISOR.retrying(partial(self._sql().readers.read, query, None))
 
     def read_now(
         self, query: Callable[[apsw.Connection], T], *, is_one_statement: bool = False
     ) -> T:
-        """Like ``read`` on a connection of its own; for the event loop thread and short queries.
+        """Run a short ``query`` on the event loop thread, which has its own read connection.
 
-        One statement is a transaction by itself, which costs less than half. Not subject to
-        ``pause_readers``; raises ReadInterrupted during a rollback.
+        With ``is_one_statement`` there is no explicit transaction, which more than halves the cost.
+        ``pause_readers`` does not affect this method. Raises ReadInterrupted during a rollback.
         """
         first_step = None if is_one_statement else _nothing
         return SUPERVISOR.retrying(partial(self._sql().loop_reader.read, query, first_step))
 
     def size_in_use_bytes(self) -> int:
-        """Return the size without free pages, in bytes; like ``read_now``."""
+        """Return the database size in bytes without free pages. Event loop thread only."""
         pages: int = self.read_now(lambda connection: connection.pragma("freelist_count"))
         return self.size_bytes - pages * self.page_size
 
     def pause_readers(self) -> None:
-        """Refuse new reads with ReadInterrupted; those under way go on. From any thread."""
+        """Make new reads fail with ReadInterrupted. Running reads continue. Thread-safe."""
         opened = self._opened
         if opened is not None:
             opened.readers.paused = True
 
     def resume_readers(self) -> None:
-        """Admit reads again. From any thread."""
+        """Accept new reads again after ``pause_readers``. Thread-safe."""
         opened = self._opened
         if opened is not None:
             opened.readers.paused = False
 
     def interrupt_readers(self, older_than_s: float = 0.0) -> int:
-        """Interrupt reads older than ``older_than_s``; return how many. From any thread."""
+        """Interrupt the reads older than ``older_than_s``, and return their number. Thread-safe."""
         opened = self._opened
         return 0 if opened is None else opened.readers.interrupt(older_than_s)
 
     @property
     def reads_under_way(self) -> int:
-        """How many reads are under way, those of the event loop thread left out."""
+        """The number of running reads, excluding those on the event loop thread."""
         opened = self._opened
         return 0 if opened is None else opened.readers.in_use
 
@@ -702,12 +710,12 @@ class Database:
         if opened is None:
             if self._replaying:
                 raise InvariantBroken(detail="SQL before the replay is done")
-            raise ReadInterrupted  # between the closing and the opening of a rollback
+            raise ReadInterrupted  # a rollback is reopening the connections
         return opened
 
     # --- checkpoint thread ------------------------------------------------------------------------
     def hold(self) -> Hold:
-        """Keep all pages as they are committed now, for a checkpoint. From the event loop."""
+        """Pin the committed position, so its pages remain for a checkpoint. Event loop only."""
         return self._holds.take(lambda: self._committed)
 
     def checkpoint(
@@ -715,12 +723,14 @@ class Database:
         end: Position | None = None,
         save: Callable[[set[int], Before], None] | None = None,
     ) -> CheckpointResult:
-        """Make the file, durably, what the database was at ``end``; for the checkpoint thread.
+        """Durably write the database state at ``end`` to its file. Checkpoint thread only.
 
-        By default that is all that is committed. What others write meanwhile stays out of the file.
-        Before the first page is written ``save`` is given those of which the log has deltas, and
-        what reads them as the file has them; its error leaves the file alone. Not complete if a
-        reader began before ``end``. Raises ReadersBusy during a rollback, DiskFailed.
+        ``end`` defaults to the committed position. Concurrent writes are not copied. Before any
+        page is written, ``save`` receives the numbers of the pages for which the log has deltas,
+        and a function that reads them from the file. If ``save`` raises, the file is unchanged.
+
+        The checkpoint is incomplete if a running read began before ``end``. Raises ReadersBusy
+        during a rollback, and DiskFailed.
         """
         wal = self._wal
 
@@ -728,11 +738,11 @@ class Database:
             if save is not None:
                 save({one for one in numbers if one in self._deltas}, self._sound_in_file)
 
-        with self._no_checkpoint():  # so the WAL begins nowhere else meanwhile
+        with self._no_checkpoint():  # this also prevents a WAL restart
             end = end or (_hold := self.hold()).position
             if end > self._committed:
                 raise InvariantBroken(detail=f"checkpoint of {end}, committed {self._committed}")
-            # What was in an older generation is all in the file.
+            # All frames of an older generation are already in the file.
             frames = self._place(end) if end.generation == wal.generation else 0
             target = self._index, self._file, frames, end.page_count
             try:
@@ -742,7 +752,7 @@ class Database:
         return CheckpointResult(complete, end.max_frame)
 
     def _in_file(self, number: int) -> bytes:
-        """Return a page as the file has it, LOST if it has none. Raises DamagedPageError."""
+        """Read a page from the file; LOST_PAGE if the file is too short. Raises DamagedPageError."""
         page_size = self.page_size
         try:
             image: bytes = self._file.xRead(page_size, (number - 1) * page_size)
@@ -759,10 +769,10 @@ class Database:
             return LOST
 
     def check_pages(self, first: int, count: int) -> int:
-        """Hold pages of the file against their checksums, and learn those that nobody knows.
+        """Verify up to ``count`` pages of the file, from ``first`` on. Checkpoint thread only.
 
-        Returns how many there are from page ``first`` on, up to ``count``. For the checkpoint
-        thread. Raises DiskFailed or DamagedPage.
+        Missing checksums are computed. Returns the number of pages read, which is lower at the end
+        of the file. Raises DiskFailed or DamagedPage.
         """
         file, page_size = self._file, self.page_size
         try:
@@ -776,7 +786,10 @@ class Database:
         return count
 
     def read_image(self, offset: int, length: int) -> bytes:
-        """Return bytes of the file until it is closed. For the writer; raises as ``copy_image``."""
+        """Read bytes from the database file; none once it is closed. Writer thread only.
+
+        Raises DiskFailed or DamagedPage.
+        """
         try:
             left = 0 if self._closed else max(0, self._file.xFileSize() - offset)
             return self._file.xRead(min(length, left), offset) if left else b""
@@ -784,14 +797,14 @@ class Database:
             raise translate(error, self.path) from error
 
     def copy_image(self, write: Callable[[bytes], None], chunk_bytes: int) -> int:
-        """Pass the file's pages to ``write`` in chunks, as many as page 1 counts; return the bytes.
+        """Pass the database file to ``write`` in chunks, and return the number of bytes.
 
-        Chunks are smaller than ``chunk_bytes`` where a slow disk would hold everybody up for them.
+        Chunks are at most MAX_FILE_READ_BYTES, so that a slow disk does not block other threads.
+        Only as many pages as the header counts are copied. The file may be longer, because it is
+        truncated only by a checkpoint without concurrent writes.
 
-        The file may be longer: what a shrunk database does not use is cut off only by a checkpoint
-        during which nobody writes. Any thread; the caller sees to it that no
-        checkpoint runs meanwhile, and that the last one was complete. Raises DiskFailed or
-        DamagedPage.
+        Any thread may call this. The caller must ensure that the last checkpoint was complete and
+        that none runs concurrently. Raises DiskFailed or DamagedPage.
         """
         file, page_size = self._file, self.page_size
         step = max(1, min(chunk_bytes, READ_BYTES_MAX) // page_size) * page_size

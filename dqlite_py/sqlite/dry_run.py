@@ -1,4 +1,4 @@
-"""Runs statements on an empty database in memory, to find errors before a database is created."""
+"""Dry runs of statements on an empty in-memory database, to find errors before creating one."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import apsw
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.statements import ANYBODYS, Parameters, StatementError, Statements
 
-# A newer server might know a function or a module, but nothing of a database that is empty.
+# The errors that any server would report. A newer server might know more functions or modules.
 _IN_VAIN: Final = re.compile(
     r"syntax error|unrecognized token|incomplete input|^no such (?:table|column):|already exists"
     r"|constraint failed|has no column named|values for \d+ columns|readonly database"
@@ -26,9 +26,9 @@ def refusal_by_new(
     *,
     only_reads: bool = False,
 ) -> StatementError | None:
-    """Return why a new database refuses one of several statements; None if it may take them all.
+    """Run ``statements`` on an empty in-memory database, and return the error of the first to fail.
 
-    They run on one in memory, until ``is_late`` tells that this takes too long.
+    Returns None if a server might accept all of them, or if ``is_late`` returns True first.
     """
     with closing(apsw.Connection(":memory:")) as connection:
         connection.execute(f"PRAGMA query_only = {only_reads:d}; BEGIN")
@@ -41,6 +41,6 @@ def refusal_by_new(
             asked.end()
         except StatementError as error:
             return error if _IN_VAIN.search(error.message) else None
-        except apsw.Error:  # none of the statements', and the server will see
+        except apsw.Error:  # not caused by a statement, so leave the decision to the server
             return None
     return None

@@ -17,7 +17,7 @@ from dqlite_py.sqlite.costs import TOKENS, tokens_of
 from dqlite_py.sqlite.parameters import deduplicated
 
 MATCHES_MAX: Final = 20_000  # in one row: three seconds for snippet()
-_COPIED_BYTES_MAX: Final = 1 << 34  # both copy their whole result for each match that they mark
+_COPIED_BYTES_MAX: Final = 1 << 34  # both functions copy their whole result for each match
 _FUNCTIONS: Final = ("snippet", "highlight")
 _MAY_CALL: Final = re.compile(r'(?:snippet|highlight)["`\]]?[\s\ufeff]*+(?:\(|--|/\*)')
 _CHECK: Final = "fts5_check_matches"
@@ -27,12 +27,12 @@ _BEFORE_TABLE: Final = frozenset(
 )
 _MARK: Final = "/*\x02*/"
 _END: Final = f" END{_MARK}"
-_M: Final = re.escape(_MARK)  # the first one is missing at the start of a column's name
+_M: Final = re.escape(_MARK)  # the first marker is missing at the start of a column name
 _ADDED: Final = re.compile(rf"(?:{_M})?CASE{_M}WHEN {_CHECK}\(.*?\){_M}THEN | END{_M}", re.DOTALL)
 
 
 def register(connection: apsw.Connection) -> None:
-    """Give a connection the function that ``with_checks`` inserts."""
+    """Register the FTS5 function that ``add_match_checks`` inserts into statements."""
     connection.register_fts5_function(_CHECK, _check)
 
 
@@ -48,7 +48,10 @@ def _check(api: apsw.FTS5ExtensionApi, /, *_values: object) -> int:
 
 
 def with_checks(sql: str, older_tables: Container[str]) -> str:
-    """Return the statement with a check before each call. FTS3 and FTS4 tables need none."""
+    """Return ``sql`` with a match count check around each call of snippet() or highlight().
+
+    Calls on FTS3 and FTS4 tables need no check.
+    """
     lowered = sql.lower()
     if ("snippet" not in lowered and "highlight" not in lowered) or not _MAY_CALL.search(lowered):
         return sql
@@ -60,7 +63,8 @@ def with_checks(sql: str, older_tables: Container[str]) -> str:
         return sql
     starts = array("I", (found.start() for found in TOKENS.finditer(sql) if found[1]))
     insertions: list[tuple[int, str]] = []
-    open_calls: list[int | None] = []  # for each open parenthesis: the token of its call's name
+    # For each open parenthesis: the index of the function name token.
+    open_calls: list[int | None] = []
     for at, text in enumerate(tokens):
         if text == "(":
             table_end = at + (3 if words[at + 2 : at + 3] == ["."] else 1)
@@ -88,5 +92,5 @@ def _is_rewritable(words: list[str]) -> bool:
 
 
 def without_checks(text: str) -> str:
-    """Return a column name or a part of a statement as the user has written it."""
+    """Remove the inserted match checks from a column name or a part of a statement."""
     return _ADDED.sub("", text) if _MARK in text else text

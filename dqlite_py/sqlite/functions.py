@@ -1,9 +1,9 @@
-"""Functions that libraries for SQLite bring along in Python, computed where the data is.
+"""Server-side versions of the SQL functions that Django registers on its SQLite connections.
 
-Django's ORM is written in their names, so what they mean is Django's. Each value is computed from
-the arguments alone, in bounded time and memory. SQLite lets them into queries and changes of rows,
-not into indexes, views, triggers and constraints: what stands in a schema has to mean the same in
-every program that opens the file.
+Django's ORM generates calls to these functions, so they have Django's names and semantics. Each
+result is computed in bounded time and memory. SQLite allows them in queries and row changes, but
+not in indexes, views, triggers or constraints, because a schema must mean the same to every program
+that opens the file.
 """
 
 from __future__ import annotations
@@ -23,37 +23,37 @@ import apsw
 
 from dqlite_py.sqlite.supervisor import SUPERVISOR
 
-TEXT_BYTES_MAX: Final = 1 << 20  # nothing interrupts a search; other threads go on
+TEXT_BYTES_MAX: Final = 1 << 20  # a search cannot be interrupted, but it releases the GIL
 _PATTERN_MEMORY_BYTES: Final = 1 << 20
-_PATTERNS_MAX: Final = 16  # that are kept compiled
+_PATTERNS_MAX: Final = 16  # compiled patterns
 _PATTERN_BYTES_MAX: Final = 64 << 10
 _SEARCH_STEPS_MAX: Final = 1 << 30  # RE2 may run each of its instructions for each byte
-_UNCOUNTED_BYTES: Final = 4096  # of a value that an aggregate holds
+_UNCOUNTED_BYTES: Final = 4096  # an aggregate's value up to this size is not counted as held memory
 _WIDEST_CHARACTER_BYTES: Final = 4
 _MICROSECOND: Final = timedelta(microseconds=1)
 _FIXED_ZONE: Final = re.compile(r"(.*)([+-])(\d\d):?(\d\d)?")
 
 
 class Caller(Protocol):
-    """On whose behalf a statement runs."""
+    """The context in which a SQL function implemented in Python is called."""
 
     @property
     def refuses_large(self) -> bool:
-        """Nobody's clock looks at a single step."""
+        """Whether the statement runs on the event loop, where slow calls must be refused."""
 
     def stops(self) -> bool:
-        """Tell whether nobody wants the statement's result any more."""
+        """Return whether the statement was cancelled or has exceeded a limit."""
 
 
-# --- moments --------------------------------------------------------------------------------------
+# --- dates and times ------------------------------------------------------------------------------
 @lru_cache(64)
 def _zone(name: str) -> tuple[Any, timedelta]:
-    """Return a time zone, and what to add to its time: names may end with an offset."""
+    """Return the time zone and the extra offset for a zone name, which may end with an offset."""
     from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
     try:
         return ZoneInfo(name), timedelta()
-    except (ZoneInfoNotFoundError, ValueError, OSError):  # the latter of a directory
+    except (ZoneInfoNotFoundError, ValueError, OSError):  # OSError: the name is a directory
         fixed = _FIXED_ZONE.fullmatch(name)
         if fixed is None:
             raise ValueError(f"the server knows no time zone {name!r}") from None
@@ -62,7 +62,7 @@ def _zone(name: str) -> tuple[Any, timedelta]:
 
 
 def _moment(text: Any, wanted: str | None = None, stored: str | None = None) -> datetime | None:
-    """Return the time that a text says in the zone ``stored``, as clocks show it in ``wanted``."""
+    """Parse a timestamp in ``source_zone`` and convert it to ``target_zone``; None if invalid."""
     try:
         found = datetime.fromisoformat(text).replace(tzinfo=None)
     except (TypeError, ValueError):
@@ -87,7 +87,7 @@ _PARTS: Final[dict[str, Callable[[Any], int]]] = {
     "quarter": lambda at: (at.month + 2) // 3,
     "month": lambda at: at.month,
     "week": lambda at: at.isocalendar().week,
-    "week_day": lambda at: at.isoweekday() % 7 + 1,  # from Sunday
+    "week_day": lambda at: at.isoweekday() % 7 + 1,  # Sunday is 1
     "iso_week_day": lambda at: at.isoweekday(),
     "day": lambda at: at.day,
     "hour": lambda at: at.hour,
@@ -152,7 +152,7 @@ def _time_of(text: Any, wanted: Any, stored: Any) -> str | None:
 
 
 def _between(later: Any, earlier: Any) -> int | None:
-    """Return microseconds."""
+    """Return the difference of two timestamps in microseconds."""
     last, first = _moment(later), _moment(earlier)
     return None if last is None or first is None else (last - first) // _MICROSECOND
 
@@ -165,7 +165,7 @@ def _between_times(later: Any, earlier: Any) -> int | None:
 
 
 def _term(value: Any) -> Any:
-    """Return what a sum is made of: an integer is a time in microseconds, a text a moment."""
+    """Parse an operand: an integer is a duration in microseconds, a text is a timestamp."""
     if isinstance(value, int):
         return timedelta(microseconds=value)
     at = _moment(value)
@@ -173,13 +173,13 @@ def _term(value: Any) -> Any:
 
 
 def _reckon(sign: str, one: Any, other: Any) -> Any:
-    """Compute with times: moments are texts, their distances microseconds."""
+    """Apply the operator ``sign`` to timestamps (texts) and durations (microseconds)."""
     if one is None or other is None:
         return None
     sign = sign.strip()
     if sign in ("*", "/"):
         if not (isinstance(one, int | float) and isinstance(other, int | float)):
-            raise ValueError("only numbers are multiplied")  # Python repeats texts
+            raise ValueError("only numbers are multiplied")  # Python would repeat a text
         return one * other if sign == "*" else one / other
     first, second = _term(one), _term(other)
     if first is None or second is None:
@@ -203,7 +203,7 @@ def _digest(name: str) -> Callable[[Any], str]:
 
 @lru_cache(_PATTERNS_MAX)
 def _compiled(pattern: bytes) -> Any:
-    """Return a regular expression; Python's own may search for ever, or need all memory."""
+    """Compile a pattern with RE2. Python's ``re`` can take unbounded time or memory."""
     try:
         import re2
     except ImportError:
@@ -212,7 +212,7 @@ def _compiled(pattern: bytes) -> Any:
         ) from None
     if len(pattern) > _PATTERN_BYTES_MAX:
         raise ValueError(f"a pattern can have {_PATTERN_BYTES_MAX} bytes")
-    re2.purge()  # it has a cache of its own
+    re2.purge()  # clear re2's own cache
     options = re2.Options()
     options.max_mem, options.log_errors = _PATTERN_MEMORY_BYTES, False
     try:
@@ -222,10 +222,10 @@ def _compiled(pattern: bytes) -> Any:
 
 
 def _search(caller: Caller) -> Callable[[Any, Any], bool]:
-    """Return what looks for a regular expression, as long as somebody wants to know."""
+    """Return the ``regexp`` function, which stops when its statement is cancelled."""
 
     def search(pattern: Any, text: Any) -> bool:
-        if caller.refuses_large:  # the event loop would wait
+        if caller.refuses_large:  # this would block the event loop
             raise apsw.SQLError("not on this connection")
         if caller.stops():
             raise apsw.InterruptError("interrupted")
@@ -241,7 +241,7 @@ def _search(caller: Caller) -> Callable[[Any, Any], bool]:
 
 
 def _texts(connection: apsw.Connection) -> dict[str, Callable[..., Any]]:
-    """Return functions whose texts are no longer than the connection allows."""
+    """Return the text functions, whose results respect the connection's length limit."""
 
     def checked(chars: int, *parts: str) -> int:
         width = 1 if all(map(str.isascii, parts)) else _WIDEST_CHARACTER_BYTES
@@ -275,7 +275,7 @@ def _texts(connection: apsw.Connection) -> dict[str, Callable[..., Any]]:
 
 # --- aggregates -----------------------------------------------------------------------------------
 class _Spread:
-    """The variance of numbers, one after the other. Source: Welford, Technometrics 4 (1962)."""
+    """An aggregate for the variance, computed incrementally (Welford, Technometrics 4, 1962)."""
 
     def __init__(self, result: Callable[[float], float], less: int) -> None:
         self._result, self._less = result, less
@@ -294,7 +294,7 @@ class _Spread:
 
 
 class _Folded:
-    """What a function of two values makes of all."""
+    """An aggregate that combines all non-NULL values with a binary function."""
 
     def __init__(self, fold: Callable[[Any, Any], Any]) -> None:
         self._fold = fold
@@ -333,8 +333,8 @@ _AGGREGATES: Final[dict[str, Callable[[], Any]]] = {
 }
 
 
-# --- all of them ----------------------------------------------------------------------------------
-# By name: how many values, and what comes of them if none is NULL.
+# --- registration ---------------------------------------------------------------------------------
+# The argument count and implementation of functions that return NULL if any argument is NULL.
 _STRICT: Final[dict[str, tuple[int, Callable[..., Any]]]] = {
     "django_timestamp_diff": (2, _between),
     "django_time_diff": (2, _between_times),
@@ -345,7 +345,7 @@ _STRICT: Final[dict[str, tuple[int, Callable[..., Any]]]] = {
         name: (1, _digest(name)) for name in ("md5", "sha1", "sha224", "sha256", "sha384", "sha512")
     },
 }
-_MOMENTS: Final[dict[str, tuple[int, Callable[..., Any]]]] = {  # a zone may be NULL
+_MOMENTS: Final[dict[str, tuple[int, Callable[..., Any]]]] = {  # the zone may be NULL
     "django_date_extract": (2, _extract),
     "django_datetime_extract": (4, _extract),
     "django_time_extract": (2, _extract_time),
@@ -358,7 +358,7 @@ _MOMENTS: Final[dict[str, tuple[int, Callable[..., Any]]]] = {  # a zone may be 
 
 
 def _uuid() -> str:
-    from uuid import UUID  # which takes a while to load
+    from uuid import UUID  # slow to import
 
     return UUID(bytes=apsw.randomness(16), version=4).hex
 
@@ -373,7 +373,7 @@ NAMES: Final = frozenset(
 
 
 def _told(name: str, function: Callable[..., Any], *, strict: bool) -> Callable[..., Any]:
-    """Let an error be the statement's, whatever it is: others end the replica."""
+    """Wrap ``function`` so that any exception fails only the statement, not the replica."""
 
     @wraps(function)
     def called(*values: Any) -> Any:
@@ -384,7 +384,7 @@ def _told(name: str, function: Callable[..., Any], *, strict: bool) -> Callable[
         except apsw.Error:
             raise
         except Exception as error:
-            reason = error.strerror if isinstance(error, OSError) else error  # without a path
+            reason = error.strerror if isinstance(error, OSError) else error  # do not reveal a path
             raise apsw.SQLError(f"{name}(): {reason}") from None
 
     return called
@@ -398,7 +398,7 @@ _READY: Final = {
 
 
 def register(connection: apsw.Connection, caller: Caller) -> None:
-    """Let statements of ``connection`` use all of them."""
+    """Register all functions and aggregates of this module on ``connection``."""
     for name, (count, function) in _READY.items():
         connection.create_scalar_function(name, function, count, deterministic=True)
     own = _texts(connection)

@@ -1,8 +1,8 @@
-"""What users' statements may do, and what those mean here that are about a file of one's own.
+"""The authorizer for users' statements, and rewrites of statements that assume a local file.
 
-SQLite asks an authorizer when it compiles a statement. ``Guard`` refuses what would change this
-member alone (files, temporary tables, settings of the connection) or take the transaction out of
-our hands.
+SQLite calls the authorizer while it compiles a statement. ``Authorizer`` denies anything that would
+affect only this member (files, temporary tables, connection settings) or take control of the
+transaction.
 """
 
 from __future__ import annotations
@@ -26,11 +26,12 @@ from dqlite_py.sqlite.renewal import Schema
 from dqlite_py.sqlite.schema_identity import SchemaIdentity
 from dqlite_py.sqlite.touched import KEPT_MAX, Touched
 
-_COMPILED_BYTES_MAX: Final = 16_384  # of a text that apsw keeps compiled
-USERS = apsw.SQLITE_PREPARE_PERSISTENT  # marks users' statements in apsw's cache: see ``Guard``
-OURS = "_dqlite_"  # tables with such names
-SQLITES = "sqlite_"  # likewise
-TEXT_BYTES_MAX = 4 << 20  # of one statement
+_COMPILED_BYTES_MAX: Final = 16_384  # apsw does not cache longer statements
+# Marks users' statements in apsw's cache; see ``Authorizer``.
+USERS = apsw.SQLITE_PREPARE_PERSISTENT
+OURS = "_dqlite_"
+SQLITES = "sqlite_"
+TEXT_BYTES_MAX = 4 << 20
 
 _MODULES = frozenset(
     ("fts3", "fts4", "fts5", "fts5vocab", "fts4aux", "rtree", "rtree_i32", "geopoly")
@@ -45,7 +46,7 @@ _TEMPORARY = frozenset(
         apsw.SQLITE_CREATE_TEMP_VIEW,
     )
 )
-_QUESTIONS = (  # pragmas whose argument only says of what they tell
+_QUESTIONS = (  # pragmas whose argument only selects what they report
     "foreign_key_check", "foreign_key_list", "index_info", "index_list", "index_xinfo",
     "integrity_check", "quick_check", "table_info", "table_list", "table_xinfo",
 )  # fmt: skip
@@ -53,7 +54,7 @@ _STATES = ("foreign_keys", *SWITCHES)
 _CHANGES = (  # pragmas that change the database itself, or last for a transaction
     "application_id", "defer_foreign_keys", "incremental_vacuum", "optimize", "user_version",
 )  # fmt: skip
-_AS_IT_IS = ("journal_mode", "wal")  # asked for by many programs, and always so
+_AS_IT_IS = ("journal_mode", "wal")  # many programs set this, and it is always the case
 _ON: Final = frozenset(("1", "on", "true", "yes"))
 _ONE_REQUEST: Final = "a request is a transaction, over HTTP with `transaction` in its URL"
 NO_SAVEPOINTS: Final = "savepoints need an interactive transaction"
@@ -76,8 +77,8 @@ _PRAGMA: Final = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 _VACUUM: Final = sqltext.statement_pattern(r"vacuum(?:\s+main)?[\s;]*")
-# Pragmas that only tune: how a member works is for whoever runs it. These tell what holds, as they
-# do where they have an effect; the others say nothing.
+# Tuning pragmas have no effect, because the operator tunes the server. As in SQLite, those in the
+# first set return the current value, and those in the second return nothing.
 _TELLING: Final = frozenset(
     (
         "analysis_limit", "busy_timeout", "hard_heap_limit", "journal_mode", "locking_mode",
@@ -92,23 +93,24 @@ _SILENT: Final = frozenset(
         "read_uncommitted", "synchronous", "temp_store",
     )
 )  # fmt: skip
-_WITHOUT_EFFECT: Final = (
-    "PRAGMA accepted_without_effect"  # SQLite passes over what it does not know
-)
+_WITHOUT_EFFECT: Final = "PRAGMA accepted_without_effect"  # SQLite ignores unknown pragmas
 _INSTEAD: Final = {
-    # SQLite would say where the file lies on this member, which is no business of its users.
+    # SQLite would reveal the path of the file on this member.
     "database_list": "SELECT 0 AS seq, 'main' AS name, '' AS file",
     "table_list": f"SELECT * FROM pragma_table_list WHERE name NOT GLOB '{OURS}*'",  # noqa: S608
     "change_log": ASKS,
     "data_version": f"SELECT data_version FROM {DATA_VERSION}",  # noqa: S608
     "shrink_memory": _WITHOUT_EFFECT,
-    # As without a write-ahead log: the server sees to its own.
+    # The result for a database without a WAL, because the server runs its own checkpoints.
     "wal_checkpoint": "SELECT 0 AS busy, -1 AS log, -1 AS checkpointed",
 }
 
 
 def as_meant_here(sql: str) -> str:
-    """Return the statement to run for one that is about a file of one's own; others as they are."""
+    """Rewrite VACUUM, file-related pragmas and schema queries for a replicated database.
+
+    Other statements are returned unchanged.
+    """
     if _VACUUM.fullmatch(sql):
         return "PRAGMA incremental_vacuum"  # it works in a transaction, and writes fewer pages
     found = _PRAGMA.fullmatch(sql)
@@ -123,15 +125,16 @@ def as_meant_here(sql: str) -> str:
 
 
 def without_ours(sql: str) -> str:
-    """Return a query that does not find the server's tables in the schema; others as they are.
+    """Rewrite a query on the schema so that it omits the server's tables. Other SQL is unchanged.
 
-    Libraries go through all tables that they find there. What stands in the schema's place has a
-    rowid only as a column that ``*`` would show; whoever asks for both sees the schema as it is.
-    Nothing of the text moves but to the right.
+    Libraries process every table that they find in the schema. A CTE replaces the schema table, and
+    it can provide the rowid only as a column that ``*`` would include. A query that uses both is
+    therefore not rewritten. The rewrite only inserts text near the start, so offsets shift by a
+    constant.
     """
     if "_" not in sql:
         return sql
-    small = sql.lower()  # an expression takes 300 times as long, and keeps all threads waiting
+    small = sql.lower()  # a regular expression would take 300 times as long, holding the GIL
     if not any(name in small for name in _SCHEMAS):
         return sql
     tokens = [(one.start(), one.group().strip('"`[]').lower()) for one in sqltext.tokens(sql)]
@@ -148,7 +151,7 @@ def without_ours(sql: str) -> str:
             end = sql.index(".", start) + 1
             text[start:end] = " " * (end - start)
     places = ", ".join(
-        f"{name} AS (SELECT {shown} FROM main.{name} "  # noqa: S608 - names of ours
+        f"{name} AS (SELECT {shown} FROM main.{name} "  # noqa: S608 - only constant names
         f"WHERE {_SCHEMAS[name]} NOT GLOB '{OURS}*')"
         for name in sorted(asked)
     )
@@ -159,7 +162,7 @@ def without_ours(sql: str) -> str:
     return f"{''.join(text[:after])} {places}, {''.join(text[after:])}"
 
 
-_SCHEMAS: Final = {  # and the column that names the table
+_SCHEMAS: Final = {  # schema tables, and their column with the table name
     "sqlite_master": "tbl_name",
     "sqlite_schema": "tbl_name",
     "pragma_table_list": "name",
@@ -168,13 +171,14 @@ _ROWIDS: Final = frozenset(("rowid", "_rowid_", "oid"))
 
 
 class Guard:
-    """The authorizer of one connection. It allows everything while ``on`` is false.
+    """The SQLite authorizer of one connection, with its limits, emulated state and caches.
 
-    Setting an authorizer makes SQLite compile every statement anew, so there is one for the life of
-    a connection, and a switch for our own statements.
+    It allows everything while ``enabled`` is false. Setting an authorizer makes SQLite recompile
+    all statements, so each connection keeps one for its lifetime, and disables it for the server's
+    own statements.
 
-    A statement that the cache of compiled ones has already is not asked about again, so users'
-    statements are kept apart there by the flag ``USERS``.
+    SQLite does not call the authorizer for a cached statement, so users' statements are cached
+    separately, by USER_STATEMENT_FLAG.
     """
 
     __slots__ = (
@@ -199,41 +203,41 @@ class Guard:
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._own_questions = 0  # authorizer calls for the server's statements
-        # Valid only while ``on`` is false.
+        # Call this only while ``enabled`` is false.
         self.schema_token = SchemaIdentity(connection, lambda: self._own_questions).token
-        self._known: dict[str, Touched] = {}  # of statements, by their text; the latest last
-        self.touched = Touched()  # by the statement that runs, or did last
+        self._known: dict[str, Touched] = {}  # by statement text, most recently used last
+        self.touched = Touched()  # of the running or the last statement
         self._schema = Schema(self.schema_token)
         self._parameters: Any = ()
-        self._writes = 0  # authorizer calls about them while the statement is compiled
+        self._writes = 0  # write operations seen while compiling the statement
         self._log: ChangeLog | None = None
         self.state = StateInForce(connection)
         self.limits = ConnectionLimits(connection, self)
         self.on = False
-        self.questions = 0  # that it was asked about users' statements
-        self.savepoints = False  # whether users may set and release them
-        self.haste: Haste | None = None  # of a connection whose statements have to be short
-        self.refusal = ""  # why the last statement was refused
-        self.text = ""  # of the statement
-        self.stops: Callable[[], bool] = bool  # whether nobody wants its result any more
+        self.questions = 0  # authorizer calls for users' statements
+        self.savepoints = False  # whether users may create and release savepoints
+        self.haste: Haste | None = None  # set on the event loop's connection
+        self.refusal = ""  # why the last statement was denied
+        self.text = ""  # of the running or the last statement
+        self.stops: Callable[[], bool] = bool  # whether the statement must end
 
     def begin(self, text: str, parameters: Any) -> None:
-        """A statement of a user is to be run, which may be compiled already."""
+        """Enable authorization for a user's statement, which may already be compiled and cached."""
         known, self._writes = self._known, 0
         self.touched = known.pop(text) if text in known else Touched()
-        if len(text) <= _COMPILED_BYTES_MAX:  # SQLite is asked about longer ones each time
+        if len(text) <= _COMPILED_BYTES_MAX:  # SQLite compiles longer ones every time
             known[text] = self.touched
         if len(known) > KEPT_MAX:
             del known[next(iter(known))]
         self.on, self.refusal, self.text, self._parameters = True, "", text, parameters
 
     def end(self) -> None:
-        """The statement has ended."""
+        """Disable authorization after a user's statement has ended."""
         self.on, self.stops = False, bool
         self.state.take_back()
 
     def settled(self, connection: apsw.Connection) -> Touched:
-        """Return what the statement touches, once it has begun to run."""
+        """Return the tables that the current statement uses. It must have started running."""
         touched = self.touched
         if not touched.is_settled:
             was_on, self.on = self.on, False
@@ -247,7 +251,7 @@ class Guard:
         return touched
 
     def see_schema(self, connection: apsw.Connection) -> None:
-        """Know the schema as the connection's transaction sees it."""
+        """Update the cached schema analysis to the schema that the connection's transaction sees."""
         was_on, self.on = self.on, False
         try:
             self.limits.see_schema(self._schema.look(connection))
@@ -255,11 +259,11 @@ class Guard:
             self.on = was_on
 
     def compiles_again(self) -> None:
-        """The statement is to be run once more, and may be compiled for that."""
+        """Reset the count of write operations, because the statement may be compiled again."""
         self._writes = 0
 
     def tell_triggers(self) -> None:
-        """See that triggers of the statement, which is to begin, find what changes() is to tell."""
+        """Before a write, make changes() return the client's value inside triggers that call it."""
         if self._schema.asks_changes:
             was_on, self.on = self.on, False
             try:
@@ -269,7 +273,9 @@ class Guard:
 
     @classmethod
     def of(cls, connection: apsw.Connection) -> Guard:
-        """Return the connection's guard, set up when first asked for."""
+        """Return the authorizer of ``connection``, installing it and the SQL functions on first
+        use.
+        """
         guard = connection.authorizer
         if not isinstance(guard, Guard):
             guard = cls(connection)
@@ -281,16 +287,16 @@ class Guard:
 
     @property
     def has_virtual_tables(self) -> bool:
-        """Whether the schema had any when it was last seen."""
+        """Whether the schema had virtual tables when it was last refreshed."""
         return self._schema.has_virtual
 
     @property
     def refuses_large(self) -> bool:
-        """Whether no statement may work on a large value."""
+        """Whether the connection runs statements on the event loop, so large values are refused."""
         return self.haste is not None
 
     def log_of(self, connection: apsw.Connection) -> ChangeLog | None:
-        """Return what writes down the changes of a request or transaction's next statement."""
+        """Start the change log for a new request and return it, or None if it is disabled."""
         if self._log is None:
             self._log = ChangeLog(connection, self.state.unseen, self.schema_token)
         return self._log if self._log.begin() else None
@@ -303,7 +309,7 @@ class Guard:
         database: str | None,
         source: str | None,
     ) -> int:
-        """Return SQLite's OK or DENY; see sqlite3_set_authorizer for what the arguments say."""
+        """Return SQLITE_OK or SQLITE_DENY. See sqlite3_set_authorizer for the arguments."""
         if not self.on:
             self._own_questions += 1
             return apsw.SQLITE_OK
@@ -316,10 +322,10 @@ class Guard:
         return apsw.SQLITE_OK
 
     def _judge(self, operation: int, first: str, second: str, database: str | None) -> str:
-        """Return why the operation is refused; nothing if it is not."""
+        """Return why the operation is denied, or an empty string if it is allowed."""
         if operation in (apsw.SQLITE_ANALYZE, apsw.SQLITE_REINDEX):
-            return ""  # of all tables, the server's among them
-        # SQLite does not say what a table is to be called that gets another name.
+            return ""  # these may apply to all tables, including the server's
+        # SQLite does not pass the new name of a renamed table.
         renames = operation == apsw.SQLITE_ALTER_TABLE and OURS in self.text.lower()
         if renames or first.lower().startswith(OURS) or second.lower().startswith(OURS):
             return f"tables whose names begin with {OURS} are the server's"
@@ -345,7 +351,7 @@ class Guard:
         if operation in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH):
             return _ATTACH
         if operation == apsw.SQLITE_UPDATE and first == "sqlite_temp_master":
-            return ""  # ALTER TABLE looks there for views and triggers; users can not write to it
+            return ""  # ALTER TABLE checks it for views and triggers; users cannot write to it
         if operation in _TEMPORARY or database == "temp":
             return _TEMPORARIES
         if operation == apsw.SQLITE_CREATE_VTABLE and second.lower() not in _MODULES:
@@ -360,9 +366,9 @@ def schema_token(connection: object) -> int:
 
 
 def _judge_pragma(name: str, argument: str) -> str:
-    if name == "database_list":  # alone it is answered without the file: see ``as_meant_here``
+    if name == "database_list":  # as a statement, ``rewrite_for_replication`` has replaced it
         return "where the database lies is not for users; its schema is main"
-    if name == "change_log":  # likewise
+    if name == "change_log":  # when it only reads, it was replaced too
         return "PRAGMA change_log = ... is a request of its own, outside of a transaction"
     if not argument or name in _QUESTIONS or name in _CHANGES or (name, argument) == _AS_IT_IS:
         return ""

@@ -13,33 +13,37 @@ import apsw
 from dqlite_py.sqlite import bounded_functions
 from dqlite_py.sqlite.connection_state import DATA_VERSION, ConnectionState, StateInForce
 
-STEPS: Final = 1000  # of SQLite's virtual machine, between looks at the clock
-LOOKS_MAX: Final = 11  # half a millisecond, unless a step takes long
-# What may be one step, however long it takes: to read a value, or to work on it.
+STEPS: Final = 1000  # SQLite VM steps between two checks of the clock
+LOOKS_MAX: Final = 11  # half a millisecond, unless a step is slow
+# Reading or processing one value is a single step however long it takes, so values must be small.
 VALUE_BYTES: Final = 64 << 10
 PATTERN_BYTES: Final = 64
 INLINE_VALUES: Final = 128  # fetched before the size of the result is checked
-INLINE_BYTES: Final = 1 << 20  # of a result, as Python counts them
+INLINE_BYTES: Final = 1 << 20  # measured as Python objects
 _PROGRAM_STEPS_MAX: Final = 4000
-_WATCHDOG_CHECKS_MAX: Final = 2  # the first can come right after the statement has begun
+_WATCHDOG_CHECKS_MAX: Final = 2  # the first check can come right after the statement has begun
 _REFUSED_FUNCTIONS: Final = ("json_patch", "jsonb_patch")
 # One step of a full-text or geometric query can take any time.
 _KEPT_MODULES: Final = (DATA_VERSION, "json_each", "json_tree")
-# Without views and those modules, and with replaced functions, these would have other results.
+# These would return different results without views and modules, or with replaced functions.
 REFUSED_PRAGMAS: Final = frozenset(
     ("function_list", "integrity_check", "module_list", "quick_check", "table_list")
 )
 
 
 class Guarded(Protocol):
-    """The guard of the connection."""
+    """The part of a connection's ``Authorizer`` that the inline limits use."""
 
-    on: bool  # while a user's statement runs
+    on: bool  # true while a user's statement runs
     state: StateInForce
 
 
 class Haste:
-    """Of one connection, which refuses large values, views and virtual tables from now on."""
+    """Time and size limits for the connection that runs queries inline on the event loop.
+
+    Once they are installed, the connection permanently refuses large values, views and most virtual
+    tables.
+    """
 
     def __init__(
         self,
@@ -63,24 +67,27 @@ class Haste:
         connection.set_progress_handler(self._is_long, STEPS, id=Haste)
 
     def begin(self, state: ConnectionState, is_late: Callable[[], bool]) -> None:
-        """A statement of a user with this ``state`` is to be run, until ``is_late`` tells so."""
+        """Start a statement with the client's ``state``.
+
+        It is interrupted once ``is_late`` is true.
+        """
         self._looks, self._watchdog_checks, self._is_late = 0, 0, is_late
         if state is not self._held:
             self._guard.state.put(state)
             self._held = state
 
     def _is_long(self) -> bool:
-        """Answer SQLite, which asks every ``STEPS``; the first time perhaps sooner."""
+        """Return whether to interrupt the statement. This is SQLite's progress handler."""
         self._looks += 1
         return self._guard.on and (self._looks > LOOKS_MAX or self._is_late())
 
     def is_overdue(self) -> bool:
-        """(watchdog) Return whether the statement has run for a whole period of the watchdog."""
+        """Count a watchdog check, and return whether the statement has run for a whole period."""
         self._watchdog_checks += 1
         return self._watchdog_checks >= _WATCHDOG_CHECKS_MAX
 
     def page_faults(self) -> int:
-        """(watchdog) Return 0: the statement ends before it can take much memory."""
+        """Return 0 to the watchdog: an inline statement ends before it can use much memory."""
         return 0
 
 

@@ -1,7 +1,4 @@
-"""Checks of a database: missing pages, and SQLite's integrity check.
-
-The latter also serves schemas that need a collation or function that we lack.
-"""
+"""SQLite's integrity check, adapted to schemas that need an unknown collation or function."""
 
 from __future__ import annotations
 
@@ -14,11 +11,11 @@ from dqlite_py.sqlite.costs import SchemaCosts, schema_objects
 from dqlite_py.sqlite.guard import Guard
 from dqlite_py.sqltext import quoted
 
-STRUCTURAL: Final = "*** in database"  # how SQLite begins a report about pages
+STRUCTURAL: Final = "*** in database"  # starts SQLite's report of damaged pages
 
 
 def table_problems(connection: Any, table: str) -> list[str] | None:
-    """Return what is wrong with a table and its indexes; None if SQLite cannot check them."""
+    """Return the integrity problems of a table and its indexes, or None if it is uncheckable."""
     try:
         return _problems(connection, f"PRAGMA integrity_check({quoted(table)})")
     except (apsw.SQLError, apsw.TooBigError):
@@ -30,7 +27,7 @@ def table_problems(connection: Any, table: str) -> list[str] | None:
 
 
 def database_problems(connection: Any) -> list[str]:
-    """Return what is wrong with a database, leaving out tables that SQLite cannot check."""
+    """Return the integrity problems of a database, skipping tables that SQLite cannot check."""
     if SchemaCosts(schema_objects(connection)).replaced:  # the check computes every index
         Guard.of(connection).see_schema(connection)
     try:
@@ -44,11 +41,12 @@ def database_problems(connection: Any) -> list[str]:
 
 
 def is_structure_sound(connection: Any) -> bool:
-    """Return whether all pages and records make sense, whatever their content is."""
+    """Return whether all pages and records are well formed, regardless of their content."""
     query = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage"
     try:
         for (table,) in connection.execute(query).fetchall():
-            with suppress(apsw.SQLError, apsw.TooBigError):  # it needs a function that we lack
+            # The table needs a function that the server lacks.
+            with suppress(apsw.SQLError, apsw.TooBigError):
                 problems = _problems(connection, f"PRAGMA quick_check({quoted(table)})")
                 if any(problem.startswith(STRUCTURAL) for problem in problems):
                     return False

@@ -1,7 +1,8 @@
-"""What a program has made in Python for its queries, lent to one of a member's read connections.
+"""SQL functions, aggregates and collations that an embedding application defines in Python.
 
-Functions, aggregates and orders of texts live in the program's process, as does the member. A read
-connection serves everybody there, so it has them for one query of that program's connection alone.
+They run in the application's process, which also hosts the member. All of the application's
+connections share the member's read connections, so the functions are installed for one query at a
+time.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from dqlite_py.sqlite import functions
 from dqlite_py.sqlite.guard import Guard
 
 VALUES: Final = (int, float, str, bytes, type(None))
-Lend = Callable[[apsw.Connection, bool], None]  # or take back
+Lend = Callable[[apsw.Connection, bool], None]  # installs if the flag is true, otherwise removes
 
 
 def _require_value(found: object) -> None:
-    """Raise TypeError or BufferError if SQLite can not take it; whatever is a buffer is a blob."""
+    """Raise TypeError or BufferError if SQLite cannot store ``value``. Any buffer is a blob."""
     if isinstance(found, VALUES):
         return
     try:
@@ -34,15 +35,18 @@ def _require_value(found: object) -> None:
 
 
 class Lending:
-    """Of one connection of the program; ``error`` is what its Python has raised in a query."""
+    """The Python functions, aggregates and collations of one application connection.
+
+    ``error`` is the exception that one of them raised during the last query.
+    """
 
     def __init__(self) -> None:
-        self.names: set[str] = set()  # in small letters
+        self.names: set[str] = set()  # in lower case
         self.error: Exception | None = None
         self._lends: dict[tuple[str, str, int], Lend] = {}
 
     def function(self, name: str, count: int, function: Any, *, deterministic: bool) -> None:
-        """Take a function of ``count`` values, -1 for any number; None takes it back."""
+        """Define a scalar function of ``count`` arguments (-1 for any number). None removes it."""
 
         def lend(connection: apsw.Connection, there: bool) -> None:
             made = self._guarded(function, answers=True) if there else None
@@ -51,7 +55,7 @@ class Lending:
         self._keep(("function", name.lower(), count), None if function is None else lend)
 
     def aggregate(self, name: str, count: int, kind: Any) -> None:
-        """Take a class with ``step`` and ``finalize``; None takes it back."""
+        """Define an aggregate from a class with ``step`` and ``finalize``. None removes it."""
 
         def begun() -> Any:
             return self._steps(self._guarded(kind)())
@@ -62,7 +66,10 @@ class Lending:
         self._keep(("aggregate", name.lower(), count), None if kind is None else lend)
 
     def window(self, name: str, count: int, kind: Any) -> None:
-        """Take a class that has ``value`` and ``inverse`` besides; None takes it back."""
+        """Define a window function from an aggregate class with ``value`` and ``inverse``.
+
+        None removes it.
+        """
 
         def begun() -> Any:
             one = self._guarded(kind)()
@@ -85,7 +92,7 @@ class Lending:
         )
 
     def collation(self, name: str, order: Any) -> None:
-        """Take what compares two texts; None takes it back."""
+        """Define a collation from a function that compares two texts. None removes it."""
 
         def lend(connection: apsw.Connection, there: bool) -> None:
             connection.create_collation(name, self._guarded(order) if there else None)
@@ -100,7 +107,7 @@ class Lending:
         self.names = {name for _, name, _ in self._lends}
 
     def _guarded(self, function: Any, *, answers: bool = False) -> Callable[..., Any]:
-        """Let an error of the program end its query, and nothing more."""
+        """Wrap an application function so that its exception is saved and fails only the query."""
 
         def called(*values: Any) -> Any:
             try:
@@ -116,7 +123,7 @@ class Lending:
 
     @contextmanager
     def lent(self, connection: object) -> Iterator[None]:
-        """(reader) Let a connection have all of it for a while."""
+        """Install all definitions on a read connection for the duration of the ``with`` block."""
         assert isinstance(connection, apsw.Connection)
         self.error = None
         lends = list(self._lends.values())
@@ -127,5 +134,6 @@ class Lending:
         finally:
             for lend in lends:
                 lend(connection, False)
-            if not functions.NAMES.isdisjoint(self.names):  # they took the place of ours
+            # They replaced some of the server's functions.
+            if not functions.NAMES.isdisjoint(self.names):
                 functions.register(connection, Guard.of(connection))

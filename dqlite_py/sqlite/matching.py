@@ -1,8 +1,8 @@
-"""Finds indexed expressions in the WHERE and ON of a statement, as SQLite does for its own tables.
+"""Query rewriting that lets virtual tables use indexes on expressions.
 
-A virtual table is told of terms on its columns only. So each indexed expression is a hidden
-column, and here that takes the expression's place in the text. In case of doubt the text stays as
-it is: the statement says the same then, and takes longer.
+SQLite passes a virtual table only constraints on its columns. Each indexed expression is therefore
+a hidden column, and this module substitutes that column for the expression in WHERE and ON clauses.
+When in doubt the text is left unchanged, which gives the same result more slowly.
 """
 
 from __future__ import annotations
@@ -13,36 +13,36 @@ from typing import Final, NamedTuple
 from dqlite_py import sqltext
 from dqlite_py.sqlite.offered import Offered
 
-# Between these an expression is whole: nothing binds a part of it to what stands beside.
+# After these tokens, no operator binds to only a part of the following expression.
 _BEFORE: Final = frozenset(("where", "on", "and", "or", "not", "between", "(", ",", "=", "<"))
 _BEFORE_TABLE: Final = frozenset(("from", "join", ","))
 _AFTER_TERMS: Final = frozenset(("group", "having", "order", "limit", "window"))
 _QUOTES: Final = ("'", '"', "`", "[")
-# Nobody's clock looks at the work done here, so there is no more of it than this.
+# No time limit applies to this rewrite, so its input is limited.
 TEXT_CHARS_MAX: Final = 64 << 10
 _ARGUMENT_WORDS_MAX: Final = 100
 
 
 class _Table(NamedTuple):
     columns: tuple[str, ...]
-    expressions: Sequence[Sequence[str]]  # the words of each
+    expressions: Sequence[Sequence[str]]  # the tokens of each indexed expression
 
 
 class _Select:
-    """One SELECT, as far as it has been read."""
+    """The tables of one SELECT, as far as it has been parsed."""
 
     def __init__(self) -> None:
         self.tables: list[_Table] = []
-        self.names: dict[str, _Table] = {}  # what they are called; "" for columns without a name
+        self.names: dict[str, _Table] = {}  # by name or alias; "" for unqualified columns
 
     def enter_where(self) -> None:
-        """All tables are known: if there is one only, its columns need no name before them."""
+        """Start the WHERE clause. If there is only one table, its columns need no qualifier."""
         if len(self.tables) == 1:
             self.names[""] = self.tables[0]
 
 
 def with_indexes(sql: str, tables: Mapping[str, Offered]) -> str:
-    """Return ``sql`` with hidden columns in place of indexed expressions, and as long as before."""
+    """Replace indexed expressions in ``sql`` with hidden columns, keeping the text's length."""
     indexed = {
         name: _Table(table.columns, [_words(one) for one in table.indexes.values()])
         for name, table in tables.items()
@@ -52,11 +52,11 @@ def with_indexes(sql: str, tables: Mapping[str, Offered]) -> str:
         return sql
     found = list(sqltext.tokens(sql))
     words = _words(sql)
-    # A cast text would be compared with a column in another way than with an expression.
+    # A cast value would be compared differently with a column than with an expression.
     if "cast" in words or _defines_one(words, indexed):
         return sql
     pieces, end, at = [], 0, 0
-    selects = [_Select()]  # the one that we are in, and those around it
+    selects = [_Select()]  # the current SELECT last, after the enclosing ones
     while at < len(words):
         word, before = words[at], words[at - 1] if at else ""
         if word == "(":
@@ -82,13 +82,13 @@ def with_indexes(sql: str, tables: Mapping[str, Offered]) -> str:
 
 
 def _words(sql: str) -> list[str]:
-    """Return the tokens, in small letters where SQLite does not tell them apart."""
+    """Return the tokens of ``sql``, in lower case unless they are quoted."""
     words = (found.group() for found in sqltext.tokens(sql))
     return [word if word.startswith(_QUOTES) else word.lower() for word in words]
 
 
 def _defines_one(words: Sequence[str], indexed: Mapping[str, _Table]) -> bool:
-    """Tell whether a WITH gives the name of a table to something else."""
+    """Return whether a WITH clause redefines the name of an indexed table."""
     for at, word in enumerate(words):
         if word in indexed:
             behind = _behind_arguments(words, at + 1)
@@ -99,7 +99,7 @@ def _defines_one(words: Sequence[str], indexed: Mapping[str, _Table]) -> bool:
 
 
 def _behind_arguments(words: Sequence[str], at: int) -> int:
-    """Return the place behind the brackets that open at ``at``; the same one if none do."""
+    """Return the position after the parentheses that open at ``at``, or ``at`` if none do."""
     depth = 0
     for place in range(at, min(at + _ARGUMENT_WORDS_MAX, len(words))):
         depth += {"(": 1, ")": -1}.get(words[place], 0)
@@ -109,14 +109,14 @@ def _behind_arguments(words: Sequence[str], at: int) -> int:
 
 
 def _alias(words: Sequence[str], at: int) -> str:
-    """Return the word by which the table at ``at`` may be called; a keyword does no harm."""
+    """Return the possible alias of the table at ``at``. Returning a keyword is harmless."""
     behind = _behind_arguments(words, at + 1)
     behind += words[behind : behind + 1] == ["as"]
     return words[behind] if behind < len(words) else words[at]
 
 
 def _match(words: Sequence[str], at: int, names: Mapping[str, _Table]) -> tuple[str, int] | None:
-    """Return the hidden column for the expression that begins here, and its last word's place."""
+    """Return the hidden column for the expression at ``at``, and the position of its last token."""
     for table in {id(table): table for table in names.values()}.values():
         for number, expression in enumerate(table.expressions):
             last, callers = at, set()

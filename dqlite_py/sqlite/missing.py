@@ -1,4 +1,4 @@
-"""Lets code outside this package recognize a missing table without importing apsw."""
+"""The SQLite error for a missing table, for packages that must not import apsw."""
 
 from __future__ import annotations
 

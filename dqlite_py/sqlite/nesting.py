@@ -20,7 +20,7 @@ from dqlite_py.sqlite.costs import tokens_of
 STATEMENT_DEPTH_MAX: Final = 6000
 SCHEMA_DEPTH_MAX: Final = 9000
 # Triggers and foreign key actions are compiled recursively too, with 1,700 bytes for each level.
-# The authorizer is asked at least once for each level, and once for each column of an UPDATE.
+# The authorizer is called at least once for each level, and once for each column of an UPDATE.
 WRITES_MAX: Final = 2100
 _EXPRESSION_DEPTH_MAX: Final = 1000  # SQLite's own limit
 _COMPOUNDS: Final = frozenset(("union", "except", "intersect"))
@@ -37,7 +37,7 @@ _DEFINES: Final = ("as", "materialized")  # before the body of a CTE or a genera
 
 
 def is_too_deep(sql: str) -> bool:
-    """Return whether the subqueries of one statement can nest beyond ``STATEMENT_DEPTH_MAX``."""
+    """Return whether the subqueries of one statement can nest beyond ``MAX_STATEMENT_DEPTH``."""
     if len(sql) <= STATEMENT_DEPTH_MAX:
         return False
     lowered = sql.lower()
@@ -56,7 +56,7 @@ def is_compound(sql: str) -> bool:
 
 
 class _Group:
-    """An open parenthesis."""
+    """The parser's state for one open parenthesis."""
 
     __slots__ = ("child_depth", "depth", "is_definition", "operators", "terms")
 
@@ -64,7 +64,7 @@ class _Group:
         self.is_definition = is_definition
         self.depth = 0  # of its deepest finished item
         self.operators = self.child_depth = 0  # of its current item
-        self.terms = 0  # that SQLite nests in each other, although they stand side by side
+        self.terms = 0  # siblings that SQLite nests internally
 
     def end_item(self) -> int:
         """Finish the current item, and return the depth of the group so far."""
@@ -75,10 +75,10 @@ class _Group:
 
 
 def _depth(tokens: Sequence[str]) -> int:
-    """Return the bound for one text in small letters.
+    """Return the depth bound for the lower-case tokens of one text.
 
-    Each token other than a constant may add a level to its item. Items of one list stand side by
-    side. Definitions can refer to each other, so their depths add up.
+    Each token other than a constant may add a level to its item. The items of a list do not add to
+    each other's depth. Definitions can refer to each other, so their depths add up.
     """
     groups, definitions_depth, previous = [_Group(is_definition=False)], 0, ""
     nests_rows = "over" in tokens and (")", "over") in pairwise(tokens)
@@ -107,15 +107,16 @@ class _Object(NamedTuple):
 
 
 class SchemaDepth:
-    """The bound for the views and generated columns of one connection's schema."""
+    """Bounds the nesting depth of the views and generated columns in a connection's schema."""
 
     def __init__(self) -> None:
         self._objects: dict[int, _Object] = {}  # by the hash of the text; of the last schema only
 
     def too_deep(self, definitions: Sequence[tuple[str, str, str, str]]) -> frozenset[str]:
-        """Return the tables and views that no statement can use, for ``names_any``.
+        """Return the names of the tables and views that are nested too deeply to be used.
 
-        ``definitions`` has the type, name, table and SQL of the schema's objects.
+        ``definitions`` has the type, name, table and SQL of the schema's objects. Pass the result
+        to ``mentions_any_name``.
         """
         if sum(len(sql) for *_, sql in definitions) <= SCHEMA_DEPTH_MAX:
             return frozenset()
@@ -142,7 +143,7 @@ class SchemaDepth:
 
 
 def names_any(sql: str, names: AbstractSet[str]) -> bool:
-    """Return whether a statement may refer to one of the names from ``SchemaDepth.too_deep``."""
+    """Return whether ``sql`` may refer to one of the ``names`` that ``find_too_deep`` returned."""
     return not names.isdisjoint(map(_key, tokens_of(sql)))
 
 
@@ -154,7 +155,7 @@ def _key(name: str) -> str:
 def _analyze(kind: str, sql: str) -> _Object:
     tokens = tokens_of(sql.lower())
     if kind == "table" and tokens[1:2] == ["virtual"]:
-        # FTS4 takes an unquoted argument such as content=a-b for one name.
+        # FTS4 treats an unquoted argument such as content=a-b as one name.
         sources = (_key(match[1].strip()) for match in _CONTENT.finditer(sql.lower()))
         return _Object(_VIRTUAL_TABLE_DEPTH, frozenset((*map(_key, tokens), *sources)))
     return _Object(_depth(tokens), frozenset(() if kind == "table" else map(_key, tokens)))

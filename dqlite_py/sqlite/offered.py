@@ -1,7 +1,7 @@
-"""SQL over tables that a program offers, and nothing else.
+"""SQL over virtual tables that are implemented in Python.
 
-Statements run on a connection of their own, which has no file and knows only virtual tables. What
-these do not offer is out of reach by construction, whatever the statement.
+Statements run on a separate in-memory connection that has only these tables. No statement can
+therefore reach any other data.
 """
 
 from __future__ import annotations
@@ -27,42 +27,45 @@ _GE, _GT, _GLOB = (
     apsw.SQLITE_INDEX_CONSTRAINT_GLOB,
 )
 _WILD = re.compile(r"[*?\[]")
-_TERMS = {_EQ: "=", _LT: "<", _LE: "<=", _GE: ">=", _GT: ">"}  # that an index serves
+_TERMS = {_EQ: "=", _LT: "<", _LE: "<=", _GE: ">=", _GT: ">"}  # operators that an index supports
 _SCAN_COST = 1e6
-_MASK_BITS = 63  # from this column on SQLite tells only that some are used
+_MASK_BITS = 63  # SQLite's column mask has one shared bit for the columns from here on
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What a statement wants of a table; more rows than that do no harm."""
+    """The rows and columns that a statement needs from a virtual table. Extra rows are harmless."""
 
     arguments: tuple[Value, ...]  # of a table-valued function
-    first: bytes  # no lower key
-    end: bytes | None  # no key from here on; None for no end
-    columns: frozenset[str]  # others may be NULL; indexes are among them
-    index: str  # by which to find the rows; empty for none
-    terms: tuple[tuple[str, Value], ...]  # on the indexed expression: an operator and a value
+    first: bytes  # inclusive
+    end: bytes | None  # exclusive; None for no upper bound
+    columns: frozenset[str]  # including indexes; other columns may be NULL
+    index: str  # the index to use; empty for none
+    terms: tuple[tuple[str, Value], ...]  # (operator, value) pairs on the indexed expression
 
 
 class Offered(Protocol):
-    """A table; its first column is the key if it has one that is worth looking up.
+    """The schema and rows of a virtual table. If it is ``keyed``, its first column is the key.
 
-    SQLite hands over no terms on expressions. So each that is indexed is a hidden column, called
-    by its place among ``indexes``: see ``matching``.
+    SQLite does not pass on constraints on expressions. Each indexed expression is therefore a
+    hidden column, named by its position in ``indexes``; see ``index_rewrite``.
     """
 
     columns: tuple[str, ...]
-    parameters: tuple[str, ...]  # makes it a function with as many arguments
+    parameters: tuple[str, ...]  # if not empty, it is a table-valued function with these parameters
     keyed: bool
-    indexes: Mapping[str, str]  # the expression of each
+    indexes: Mapping[str, str]  # the expression of each index, by name
 
     def rows(self, wanted: Wanted) -> Iterator[Row]:
-        """Yield rows in any order, the values of indexes last; closed when no more are needed."""
+        """Yield the requested rows in any order, with the values of the indexes last.
+
+        The iterator is closed when no more rows are needed.
+        """
 
 
 @contextmanager
 def offering(tables: Mapping[str, Offered]) -> Iterator[object]:
-    """Yield a session, as ``Statements`` takes it, that knows these tables; for one thread."""
+    """Yield an in-memory connection with ``tables``, for a ``StatementRunner`` on one thread."""
     connection = apsw.Connection(":memory:")
     try:
         for name, table in tables.items():
@@ -80,7 +83,7 @@ def offering(tables: Mapping[str, Offered]) -> Iterator[object]:
 
 
 class _Module:
-    """One table, as SQLite asks for it."""
+    """The SQLite virtual table module for one table."""
 
     def __init__(self, table: Offered) -> None:
         self._table = table
@@ -99,10 +102,11 @@ class _Table:
         self._names = (*table.columns, *table.parameters, *table.indexes)
 
     def BestIndexObject(self, info: apsw.IndexInfo) -> bool:  # noqa: N802
-        """Choose which terms of WHERE the table looks at; SQLite checks all of them itself."""
+        """Choose the constraints to pass to the table. SQLite still checks all of them itself."""
         table, own = self._table, len(self._table.columns)
         given: dict[int, int] = {}  # constraints on parameters
-        terms: dict[str, dict[int, int]] = {}  # on the key and on indexes: constraint, operator
+        # For the key and each index: the operator of each constraint.
+        terms: dict[str, dict[int, int]] = {}
         for number in range(info.nConstraint):
             column = info.get_aConstraint_iColumn(number)
             operation = info.get_aConstraint_op(number)
@@ -133,13 +137,13 @@ class _Table:
         return True
 
     def _serves(self, column: int, operation: int) -> bool:
-        """Tell whether the table looks at such a term: on its key, or on an indexed expression."""
+        """Return whether the table can use a constraint, which must be on its key or an index."""
         if column == 0:
             return self._table.keyed and (operation in _TERMS or operation == _GLOB)
         return column >= len(self._names) - len(self._table.indexes) and operation in _TERMS
 
     def _cost(self, name: str, operations: Iterable[int]) -> float:
-        """Return what it costs to go by a column: a value is better than a range, the key best."""
+        """Return the cost of a lookup: equality beats a range, and the key beats an index."""
         by_index = name in self._table.indexes
         return (10.0 if _EQ in operations else 1000.0) * (1 + by_index)
 
@@ -199,14 +203,14 @@ class _Cursor:
         return self._row[number if behind < 0 else number - len(self._arguments)]
 
     def Close(self) -> None:  # noqa: N802
-        self._rows = iter(())  # ends what it reads from
+        self._rows = iter(())  # closes the source iterator
 
 
 class _Bounds:
-    """An interval of keys that holds all for which the terms can be true.
+    """A key range that contains every key that can satisfy the constraints.
 
-    Keys that are text stand before all that are not, so text can only bound from above. A lower
-    bound counts if there is an upper one too.
+    Text keys sort before all other keys, so only an upper bound restricts a scan to text keys. A
+    lower bound is therefore used only together with an upper bound.
     """
 
     def __init__(self) -> None:
@@ -221,7 +225,7 @@ class _Bounds:
             stem = _WILD.split(value, maxsplit=1)[0].encode()
             if stem:
                 self._at_least(stem)
-                self._below(stem + b"\xff")  # which no text goes on with
+                self._below(stem + b"\xff")  # this byte never occurs in UTF-8
             return
         if operation in (_EQ, _GE, _GT):
             self._at_least(text)

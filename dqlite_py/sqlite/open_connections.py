@@ -1,4 +1,4 @@
-"""The connections of one database through which SQL runs, while they are open."""
+"""The writer and reader connections of one database, which are opened and closed together."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dqlite_py.vfs.wal import NodeVFS, VirtualWal, WalIndex
 
 
 class Opening(NamedTuple):
-    """What it takes to open them."""
+    """The settings that are needed to open all connections of one database."""
 
     path: str
     vfs: NodeVFS
@@ -29,7 +29,7 @@ class Opening(NamedTuple):
     foreign_keys: bool
 
     def open(self, readers: int, kept_frames: int) -> OpenConnections:
-        """Open all of them; if one can not be opened, none stays open. Raises apsw.Error."""
+        """Open all connections. If one cannot be opened, none stays open. Raises apsw.Error."""
         path, clock = self.path, self.clock
         with ExitStack() as made:
 
@@ -57,18 +57,17 @@ class Opening(NamedTuple):
 
 
 class OpenConnections(NamedTuple):
-    """They are opened together and closed together."""
+    """The open writer and reader connections of one database."""
 
     writer: apsw.Connection
     runner: BatchRunner
     readers: ReaderPool
-    loop_reader: ReaderPool  # the event loop's own
+    loop_reader: ReaderPool  # used only by the event loop
 
     def close(self) -> None:
-        """Close every connection, without a checkpoint; new reads are refused from now on.
+        """Close all connections without a checkpoint, and refuse new reads from now on.
 
-        Raises ReadersBusy, having interrupted them, while a reader is at work; the call may then be
-        repeated.
+        If reads are running, this interrupts them and raises ReadersBusy, and the caller may retry.
         """
         self.readers.paused = True
         self.readers.interrupt(0.0)

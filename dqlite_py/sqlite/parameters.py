@@ -19,7 +19,7 @@ NAMES_MAX: Final = 200  # up to here the quadratic cost is below that of the rew
 _CHUNK_VARIABLES: Final = 1000
 VARIABLES_MAX: Final = 32_766  # SQLITE_MAX_VARIABLE_NUMBER
 
-# The pieces of SQLite's tokenizer that decide where a parameter is.
+# The parts of SQLite's tokenizer that determine where a parameter is.
 ID_CHARACTER: Final = r"[0-9A-Za-z_$\x80-\U0010ffff]"
 QUOTED: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
 COMMENT: Final = r"--[^\n]*+|/\*.*?(?:\*/|\Z)"
@@ -41,7 +41,10 @@ _MARKED: Final = re.compile(r"\?[0-9]*+/\*\x01([0-9]+)\*/")
 
 
 def deduplicated(texts: Iterable[str]) -> list[str]:
-    """Return a list in which equal texts are one object; a statement can have millions."""
+    """Return ``texts`` as a list in which equal strings are one object, to save memory.
+
+    A statement can have millions of tokens.
+    """
     known: dict[str, str] = {}
     return [known.setdefault(text, text) for text in texts]
 
@@ -78,12 +81,12 @@ class Numbering:
 
 
 class Positional:
-    """A statement with many named parameters, as a text whose values are bound by position."""
+    """A statement with many named parameters, rewritten so that its values bind by position."""
 
     def __init__(
         self, sql: str, texts: list[str], tokens: list[str], pause: Callable[[], object]
     ) -> None:
-        """``sql`` consists of ``texts`` and the parameter ``tokens`` in turns."""
+        """``sql`` consists of ``texts`` alternating with the parameter ``tokens``."""
         self._numbering = Numbering()
         self._tokens = tokens
         numbers = self._numbering.add_all(tokens)

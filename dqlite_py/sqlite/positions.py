@@ -1,4 +1,4 @@
-"""Places in a virtual WAL, and who needs the pages there."""
+"""Positions in a virtual WAL, and pins that keep the pages at a position available."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from weakref import ref
 
 
 class Position(NamedTuple):
-    """A place in the virtual WAL: its generation, frames up to there, database size in pages there.
+    """A position in the virtual WAL: generation, frame count, and database size in pages.
 
-    ``max_frame`` counts all of that generation, those among them that the WAL has given up since.
-    ``page_count`` is 0 if the database's header does not tell, and the file's size must.
+    ``max_frame`` counts all frames of that generation, including those that the WAL has since
+    dropped. ``page_count`` is 0 if the database header does not record it, so that the file size
+    determines it.
     """
 
     generation: int
@@ -20,7 +21,7 @@ class Position(NamedTuple):
 
 
 class Hold:
-    """A committed position at which the WAL has every page as long as somebody has this."""
+    """A committed WAL position whose page images are retained while this object is referenced."""
 
     __slots__ = ("__weakref__", "position")
 
@@ -29,19 +30,22 @@ class Hold:
 
 
 class Holds:
-    """All of one database. Whoever frees pages samples what is committed first, then asks this."""
+    """The pins on one database's WAL.
+
+    Code that frees pages must read the committed position first, and check the pins afterwards.
+    """
 
     def __init__(self) -> None:
         self._all: tuple[ref[Hold], ...] = ()
 
     def latest(self) -> Position | None:
-        """Return the last position that somebody has: what came behind it may go. Any thread."""
+        """Return the latest pinned position; only later frames may be pruned. Thread-safe."""
         held = [hold.position for hold in [one() for one in self._all] if hold is not None]
         return max(held, default=None)
 
     def take(self, committed: Callable[[], Position]) -> Hold:
-        """Return a new one. From one thread at a time."""
+        """Pin the current committed position. Only one thread at a time may call this."""
         hold = Hold(committed())
         self._all = (*(one for one in self._all if one() is not None), ref(hold))
-        hold.position = committed()  # since when nothing is freed that this is in need of
+        hold.position = committed()  # read it again: only from now on are its pages protected
         return hold

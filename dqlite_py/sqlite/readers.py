@@ -1,6 +1,6 @@
-"""Read connections: who has one, for how long, and how they are called back.
+"""The pool of read connections, and the cancellation of running reads.
 
-No locks: taking a connection is one ``deque.popleft``, which is atomic, so whoever got it owns it.
+There are no locks: a thread takes a connection with one ``deque.popleft``, which is atomic.
 """
 
 from __future__ import annotations
@@ -21,17 +21,18 @@ from dqlite_py.sqlite.supervisor import roll_back
 T = TypeVar("T")
 
 
-LOOK_STEPS = 20_000  # of SQLite's virtual machine, a few ms, until a query may end when told to
-ALONE_S_MAX = 5.0  # of one statement by itself, which nobody could stop
-SPARED_S_MAX = 300.0  # snapshots for members and copies wait for the oldest reader
+LOOK_STEPS = 20_000  # SQLite VM steps (a few ms) between two checks for cancellation
+ALONE_S_MAX = 5.0  # for a single statement, which has no cancellation handle
+SPARED_S_MAX = 300.0  # snapshots and copies wait for the oldest read
 
 
 class Stop:
-    """How whoever wanted a query takes that back: set ``wanted``, from any thread.
+    """The cancellation state of one read. Any thread may set ``cancelled`` to stop the read.
 
-    A ``spared`` one is not interrupted for its age alone, up to ``SPARED_S_MAX``. ``interrupted``
-    tells that one was, for whatever reason, after it had begun. ``others_wait`` for its thread: it
-    should wait for nobody. A query for which ``must_yield`` returns True interrupts itself.
+    A read with ``is_protected`` is not interrupted because of its age, up to MAX_PROTECTED_READ_S.
+    ``interrupted`` is set if the read was interrupted for any reason after it began.
+    ``has_waiters`` means that other reads are waiting for this thread, so the read should not
+    block. The read interrupts itself when ``must_yield`` returns True.
     """
 
     __slots__ = ("interrupted", "must_yield", "others_wait", "spared", "wanted")
@@ -44,7 +45,7 @@ class Stop:
         self.must_yield: Callable[[], bool] = bool
 
     def is_due(self) -> bool:
-        """(reader) Tell whether the query has to end now."""
+        """Return whether the read must end now. Called on the reader thread."""
         if self.must_yield():
             self.interrupted = True
         return self.wanted or self.interrupted
@@ -54,34 +55,34 @@ _CURRENT: ContextVar[Stop] = ContextVar("stop")  # each thread has a context of 
 
 
 def current_stop() -> Stop:
-    """(reader) Return the ``Stop`` of the read that this thread is running."""
+    """Return the cancellation state of the read that this thread is running."""
     return _CURRENT.get()
 
 
 def is_read_stopped() -> bool:
-    """Return whether this thread is running a read that has to end."""
+    """Return whether this thread is running a read that must end."""
     stop = _CURRENT.get(None)
     return stop is not None and stop.is_due()
 
 
 def stop_with_current_read(session: object) -> None:
-    """(reader) Interrupt the statements of a second connection when this thread's read is."""
+    """Make a second connection's statements stop when this thread's read is cancelled."""
     assert isinstance(session, apsw.Connection)
     session.set_progress_handler(current_stop().is_due, LOOK_STEPS, id=Stop)
 
 
 class Streamed:
-    """A query whose rows leave while it runs."""
+    """A read whose rows are sent to the client while it is still running."""
 
     def begins(self, stop: Stop | None) -> None:
-        """(reader) Its snapshot is about to be fixed; ``stop`` may be told to spare it."""
+        """Prepare on the reader thread, before the snapshot is fixed; this may protect ``stop``."""
 
     def __call__(self, session: apsw.Connection) -> Any:
-        """(reader) Run it."""
+        """Run the query on the reader thread."""
 
 
 class _Reader:
-    """One read connection and, while it is in use, the time when the use began."""
+    """One read connection, with the start time and deadline of its current read."""
 
     __slots__ = ("_clock", "connection", "ends_s", "since_s", "stop")
 
@@ -94,14 +95,14 @@ class _Reader:
         connection.set_progress_handler(self.is_stopped, LOOK_STEPS)
 
     def is_stopped(self) -> bool:
-        """Whether nobody wants the query any more, or it is late."""
+        """Return whether the current read was cancelled or has passed its deadline."""
         if self.stop is not None:
             return self.stop.is_due()
         return self._clock is not None and self._clock.now_s() > self.ends_s
 
 
 class ReaderPool:
-    """A fixed set of read connections, usable from any thread, one query each at a time."""
+    """A fixed pool of read connections. Any thread may use it; each connection runs one read."""
 
     def __init__(
         self, connections: Sequence[apsw.Connection], clock: Clock | None, path: str
@@ -122,10 +123,12 @@ class ReaderPool:
     ) -> T:
         """Run ``query`` in a read transaction whose snapshot is fixed before ``first_step`` runs.
 
-        Without ``first_step`` it is one statement, which is a transaction by itself and may take
-        ``ALONE_S_MAX``. Raises ReadInterrupted when paused, closed, interrupted, late or, soon,
-        after ``stop`` was set; TooManyRequests when every connection is in use; StatementFailed or
-        Fatal for an error of SQLite.
+        If ``first_step`` is None, ``query`` must be one statement. It runs without an explicit
+        transaction, for at most MAX_SINGLE_STATEMENT_S.
+
+        Raises ReadInterrupted if the pool is paused or closed, or if the read is interrupted,
+        cancelled or too slow. Raises TooManyRequests if all connections are in use, and
+        StatementFailed or Fatal for a SQLite error.
         """
         if self.paused or (stop is not None and stop.wanted):
             raise ReadInterrupted
@@ -172,16 +175,17 @@ class ReaderPool:
 
     @property
     def in_use(self) -> int:
-        """How many connections are in use."""
+        """The number of connections that are running a read."""
         return sum(reader.since_s is not None for reader in self._all)
 
     def interrupt(self, older_than_s: float) -> int:
-        """Interrupt queries that have run for ``older_than_s`` or longer; return how many.
+        """Interrupt the reads that have run for at least ``older_than_s``, and return their number.
 
-        Those that are spared go for 0 only, or when they are very old.
+        Protected reads are interrupted only if ``older_than_s`` is 0, or after
+        MAX_PROTECTED_READ_S.
         """
-        # ``close`` looks at this flag after it has set ``_closed``, and we the other way round, so
-        # that a connection is never interrupted while it is being closed.
+        # ``close`` sets ``_closed`` and then checks this counter, and this method does the reverse,
+        # so a connection is never interrupted while it is being closed.
         self._interrupting += 1
         try:
             if self._closed:

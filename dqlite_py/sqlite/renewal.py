@@ -1,13 +1,15 @@
-"""Indexes that another version of SQLite would fill otherwise, and what is done about them.
+"""Detection and rebuilding of indexes whose content depends on the SQLite version.
 
-SQLite 3.53 writes 0.1 + 0.2 as text with 17 digits, 3.51 with 15. So an index on such an expression
-is right for one version only: another one does not find a row that it is to delete, and calls the
-database malformed. Pages are made by leaders alone. Each leaves its version in the schema, as the
-name of an empty table. A leader of another version looks through the indexes that may differ
-before its first write, and fills those anew that do. Whoever reads with another version than that
-leaves queries that use such an index to the leader.
+SQLite 3.53 converts 0.1 + 0.2 to a text with 17 digits, and 3.51 to one with 15. An index on such
+an expression is correct for only one version: another version cannot find the entry of a row that
+it deletes, and reports the database as malformed.
 
-An expression is beyond doubt if it can not turn a number into a text, or a text into a number.
+Only leaders produce pages. Each leader stamps its SQLite version into the schema, as the name of an
+empty table. Before its first write, a leader with another version checks the indexes that may
+differ and rebuilds those that do. A member whose version differs from the stamp leaves queries that
+use such an index to the leader.
+
+An expression is version-independent if it cannot convert between numbers and texts.
 """
 
 from __future__ import annotations
@@ -21,10 +23,11 @@ from dqlite_py import sqltext
 from dqlite_py.sqlite.connections import SQLITE_VERSION, without_views
 from dqlite_py.sqltext import quoted
 
-Connection: TypeAlias = Any  # of apsw, whose rows have any type
+Connection: TypeAlias = Any  # an apsw connection; its rows are untyped
 
 STAMP: Final = "_dqlite_sqlite_"
-RENEWED_BYTES_MAX: Final = 32 << 20  # of all indexes of a database: a transaction has to hold them
+# For all indexes of a database, which must fit in one transaction.
+RENEWED_BYTES_MAX: Final = 32 << 20
 _INDEXES: Final = """
     SELECT i.name, i.tbl_name, i.rootpage, i.sql, t.sql FROM sqlite_schema i
     JOIN sqlite_schema t ON t.type = 'table' AND t.name = i.tbl_name
@@ -35,7 +38,7 @@ _INDEXES: Final = """
             JOIN pragma_table_xinfo(i.tbl_name) c ON c.cid = x.cid WHERE c.hidden IN (2, 3)))"""
 _STAMPS: Final = f"SELECT name FROM sqlite_schema WHERE name GLOB '{STAMP}*'"  # noqa: S608
 _VIRTUAL: Final = "SELECT 1 FROM sqlite_schema WHERE sql LIKE 'create virtual%' LIMIT 1"
-# Triggers may ask what changes() tells, or by a view.
+# A trigger may call changes() directly or through a view.
 _ASKS_CHANGES: Final = """SELECT 1 FROM sqlite_schema
     WHERE type IN ('trigger', 'view') AND sql LIKE '%changes%' LIMIT 1"""
 _COLUMNS: Final = "SELECT name, type, hidden FROM pragma_table_xinfo(?)"
@@ -52,12 +55,15 @@ _OF_TEXTS: Final = frozenset(
         "coalesce", "ifnull", "nullif",
     )
 )  # fmt: skip
-_PROBLEMS_MAX: Final = 100  # that SQLite tells of a table; there may be more
+_PROBLEMS_MAX: Final = 100  # SQLite reports no more for one table, even if there are more
 _OPENS: Final = ("OpenRead", "OpenWrite", "ReopenIdx")
 
 
 class Doubtful(NamedTuple):
-    """An index that depends on the version; ``stored`` are generated columns with their terms."""
+    """An index whose content may depend on the SQLite version.
+
+    ``stored_columns`` has the name and expression of the stored generated columns that it may use.
+    """
 
     name: str
     table: str
@@ -67,7 +73,7 @@ class Doubtful(NamedTuple):
 
 
 def doubtful(session: Connection) -> list[Doubtful]:
-    """Return the indexes that may depend on the version of SQLite."""
+    """Return the indexes whose content may depend on the SQLite version."""
     found = []
     for name, table, root_page, sql, table_sql in session.execute(_INDEXES).fetchall():
         columns = session.execute(_COLUMNS, (table,)).fetchall()
@@ -84,17 +90,18 @@ def doubtful(session: Connection) -> list[Doubtful]:
 
 
 def _is_text(kind: str) -> bool:
-    """Tell whether a column of this declared type keeps numbers as texts."""
+    """Return whether a column of this declared type has text affinity."""
     kind = kind.upper()
     return "INT" not in kind and any(part in kind for part in ("CHAR", "CLOB", "TEXT"))
 
 
 def _is_sure(words: Sequence[str], texts: Mapping[str, bool]) -> bool:
-    """Tell whether every version of SQLite finds the same value for these words."""
+    """Return whether all SQLite versions compute the same value for the expression ``words``."""
     only_texts = all(texts.get(word, True) for word in words)
     for at, word in enumerate(words):
         following = words[at + 1] if at + 1 < len(words) else ""
-        if following == "(" and word not in _PLAIN:  # a function; a column may have its name
+        # A function call, even if a column has the same name.
+        if following == "(" and word not in _PLAIN:
             if not _takes_texts(words[at:], texts):
                 return False
             continue
@@ -102,14 +109,14 @@ def _is_sure(words: Sequence[str], texts: Mapping[str, bool]) -> bool:
         is_constant = word.isdecimal() or (is_text and (only_texts or not _has_digit(word)))
         if not (word in texts or word in _PLAIN or is_constant):
             return False
-        # Columns that are compared with each other may turn each other's values.
+        # Comparing two columns may convert the value of one to the affinity of the other.
         if word in _COMPARES and not only_texts and (following in texts or following == "("):
             return False
     return True
 
 
 def _takes_texts(words: Sequence[str], texts: Mapping[str, bool]) -> bool:
-    """Tell whether they begin with a function of texts, which gets nothing else."""
+    """Return whether ``words`` begins with a call of a text function on text arguments only."""
     if words[0] not in _OF_TEXTS:
         return False
     end = next((at for at, word in enumerate(words) if word == ")"), len(words))
@@ -121,7 +128,7 @@ def _has_digit(word: str) -> bool:
 
 
 def _term(table_sql: str, column: str) -> str:
-    """Return the expression of a generated column, in the text that made its table."""
+    """Return the expression of a generated column from its CREATE TABLE statement."""
     depth, begins, is_column = 0, -1, False
     before = ""
     for token in sqltext.tokens(table_sql):
@@ -142,7 +149,10 @@ def _term(table_sql: str, column: str) -> str:
 
 # --- on the leader --------------------------------------------------------------------------------
 def stamp(session: Connection) -> None:
-    """Leave this version in the schema if an index depends on it; all of them are right by it."""
+    """Stamp this SQLite version into the schema if any index depends on the version.
+
+    All indexes must already be correct for this version. Other stamps are removed.
+    """
     found = [name for (name,) in session.execute(_STAMPS)]
     wanted = [STAMP + SQLITE_VERSION] if doubtful(session) else []
     if found != wanted:
@@ -153,12 +163,12 @@ def stamp(session: Connection) -> None:
 
 
 def is_stamped(session: Connection) -> bool:
-    """Tell whether this version has left its name, and no other."""
+    """Return whether the schema has the stamp of this SQLite version and of no other."""
     return [name for (name,) in session.execute(_STAMPS)] == [STAMP + SQLITE_VERSION]
 
 
 class Dropped(NamedTuple):
-    """An index that could not be made right, and how to make it again."""
+    """An index that was dropped because it could not be rebuilt, with the SQL to recreate it."""
 
     index_name: str
     reason: str
@@ -166,7 +176,10 @@ class Dropped(NamedTuple):
 
 
 def renew(session: Connection) -> list[Dropped]:
-    """Make each index right by this version: as it is, filled anew, or dropped if that fails."""
+    """Rebuild the indexes that are wrong for this SQLite version, and stamp the version.
+
+    An index that cannot be rebuilt is dropped. Returns the dropped indexes.
+    """
     by_table: dict[str, list[Doubtful]] = {}
     for index in doubtful(session):
         by_table.setdefault(index.table, []).append(index)
@@ -185,7 +198,7 @@ def renew(session: Connection) -> list[Dropped]:
             if reason := _fill(session, index, fits=left_bytes >= 0):
                 dropped.append(_drop(session, index, reason))
                 indexes.remove(index)
-        # Only now: to change a row is to find it in each index.
+        # This must come after the rebuild, because an update must find the row in every index.
         used_bytes, reason = _compute_again(session, table, indexes, left_bytes)
         left_bytes -= used_bytes
         if reason:
@@ -195,7 +208,7 @@ def renew(session: Connection) -> list[Dropped]:
 
 
 def _drop(session: Connection, index: Doubtful, reason: str) -> Dropped:
-    if index.sql:  # else it belongs to the table
+    if index.sql:  # otherwise it belongs to a constraint and cannot be dropped
         session.execute(f"DROP INDEX {quoted(index.name)}")
     return Dropped(index.name, reason, index.sql)
 
@@ -206,7 +219,7 @@ def _size(session: Connection, name: str) -> int:
 
 
 def _sizes(session: Connection, table: str) -> tuple[int, int]:
-    """Return the bytes of a table with its indexes, and those that one row may touch."""
+    """Return the size of a table with its indexes, and the bytes that updating a row may change."""
     names = "SELECT name FROM sqlite_schema WHERE tbl_name = ? AND rootpage"
     found = [name for (name,) in session.execute(names, (table,))]
     ((page_bytes,),) = session.execute("PRAGMA page_size")
@@ -214,7 +227,7 @@ def _sizes(session: Connection, table: str) -> tuple[int, int]:
 
 
 def _fill(session: Connection, index: Doubtful, *, fits: bool) -> str:
-    """Fill an index anew; return why that can not be."""
+    """Rebuild an index. Return the reason if that fails, otherwise an empty string."""
     if not fits:
         return "it is too large to be filled anew on the way"
     try:
@@ -227,10 +240,10 @@ def _fill(session: Connection, index: Doubtful, *, fits: bool) -> str:
 def _compute_again(
     session: Connection, table: str, indexes: Sequence[Doubtful], most_bytes: int
 ) -> tuple[int, str]:
-    """Write the rows again whose stored columns hold what this version would not compute.
+    """Rewrite the rows whose stored generated columns differ from what this version computes.
 
-    Else an index that is right on them would not be after the next change of another column.
-    Returns how much that may have changed, and why it can not be.
+    Otherwise an index on those columns would become wrong at the next update of another column.
+    Returns an upper bound for the bytes changed, and the reason for a failure or an empty string.
     """
     stored = next((index.stored for index in indexes if index.stored), ())
     if not stored:
@@ -239,7 +252,7 @@ def _compute_again(
     query = f"SELECT count(*) FROM {quoted(table)} WHERE "  # noqa: S608
     try:
         ((rows,),) = session.execute(query + where)
-    except apsw.SQLError:  # a definition that we do not understand: any row may
+    except apsw.SQLError:  # the definition was not parsed correctly, so any row may differ
         where = "1"
         ((rows,),) = session.execute(query + where)
     all_bytes, one_bytes = _sizes(session, table)
@@ -264,9 +277,9 @@ def _compute_again(
     return size_bytes, ""
 
 
-# --- on whoever reads -----------------------------------------------------------------------------
+# --- on any member --------------------------------------------------------------------------------
 class Schema:
-    """What a connection knows of the schema, as long as that stays as it is."""
+    """Facts about a connection's schema, cached until the schema changes."""
 
     __slots__ = ("_doubtful_pages", "_schema_token", "_token", "asks_changes", "has_virtual")
 
@@ -275,11 +288,11 @@ class Schema:
         self._schema_token = schema_token
         self._token: int | None = None
         self._doubtful_pages: frozenset[int] = frozenset()
-        self.has_virtual = False  # tables, which read and write others by themselves
-        self.asks_changes = False  # within a trigger, perhaps
+        self.has_virtual = False  # these access other tables without the authorizer
+        self.asks_changes = False  # possibly from inside a trigger
 
     def look(self, session: Connection) -> int:
-        """Know the schema as the session's transaction sees it; return its token."""
+        """Update the cache to the schema that ``session`` sees, and return the schema token."""
         token = self._schema_token()
         if token != self._token:
             self._token = None  # an error below must not leave a half-built cache valid
@@ -292,11 +305,11 @@ class Schema:
         return token
 
     def needs_leader(self, session: Connection, sql: str, parameters: Any) -> bool:
-        """Tell whether a statement uses an index that another version of SQLite has filled."""
+        """Return whether a statement uses an index that another SQLite version has built."""
         if not self._doubtful_pages:
             return False
         try:
             plan: Iterable[Any] = session.execute(f"EXPLAIN {sql}", parameters or None).fetchall()
         except (apsw.Error, ValueError, KeyError, TypeError):
-            return False  # it fails when it is run
+            return False  # the statement will fail when it runs
         return any(row[1] in _OPENS and row[3] in self._doubtful_pages for row in plan)

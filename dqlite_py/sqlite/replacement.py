@@ -1,4 +1,4 @@
-"""Writes all pages of another database file into the virtual WAL, as one commit."""
+"""Replacement of a database's content with the pages of another file, in one WAL commit."""
 
 from __future__ import annotations
 
@@ -11,9 +11,12 @@ from dqlite_py.vfs.genesis import genesis_image, page_count_of
 from dqlite_py.vfs.wal import VirtualWal, WalIndex
 
 Replacement: TypeAlias = Callable[[int], Iterable[bytes]]
-"""Returns a file in chunks of the given size: UTF-8, with incremental vacuum and our page size."""
+"""A function that yields a database file in chunks of the given size.
 
-LOCK_BYTE: Final = 1 << 30  # SQLite never writes the page that holds it (file format, section 1.4)
+The file must use UTF-8, incremental vacuum and the page size of the database that it replaces.
+"""
+
+LOCK_BYTE: Final = 1 << 30  # SQLite never writes the page at this offset (file format, section 1.4)
 _CHUNK_BYTES: Final = 256 << 10
 # Fields of the database header. Source: SQLite database file format, section 1.3.
 _JOURNAL_FORMAT, _SCHEMA_COOKIE, _VACUUM_MODE = slice(18, 20), slice(40, 44), slice(64, 68)
@@ -28,10 +31,11 @@ def write_pages(
     keys_hold: bool,
     kept_frames: int,
 ) -> None:
-    """Append the pages and publish them together; memory takes the first ``kept_frames``.
+    """Append all pages of ``replacement`` to the WAL, and publish them as one commit.
 
-    The new header has the given schema cookie and foreign-key marker (see ``vfs/genesis``). Raises
-    RequestTooLarge if the disk is full, or what ``replacement`` raises; nothing is published then.
+    The first ``max_memory_frames`` frames stay in memory. The new header has the given schema
+    cookie and foreign key default (see ``vfs/file_header``). Raises RequestTooLarge if the disk is
+    full, or any error of ``replacement``; nothing is published then.
     """
     page_size = wal.page_size
     lock_page = LOCK_BYTE // page_size + 1

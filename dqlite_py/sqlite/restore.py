@@ -1,9 +1,9 @@
-"""Turns an uploaded SQLite file into pages that can replace those of a replicated database.
+"""Conversion of an uploaded SQLite file into pages that can replace a replicated database.
 
 A damaged page in a replicated database stops every member, so the upload is checked thoroughly
 before any of it is replicated. It is then rebuilt with the settings that all replicated databases
 share: their page size, UTF-8 and incremental vacuum. All of this happens in temporary files, and
-every failure is a refusal of the restore, never a failure of the server.
+any failure fails only the restore, never the server.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from dqlite_py.vfs.genesis import HEADER_BYTES, PAGE_SIZES, page_count_of
 
 BUSY: Final = apsw.SQLITE_BUSY
 UPLOAD: Final = "upload"  # the file that the caller provides
-PREPARED: Final = "prepared"  # the file that ``prepare`` makes of it
+PREPARED: Final = "prepared"  # the file that ``prepare`` builds from it
 
 # Fields of the database header. Source: SQLite database file format, section 1.3.
 _MAGIC: Final = b"SQLite format 3\0"
@@ -52,7 +52,7 @@ _VIOLATIONS: Final = (
     "NULL value in ", "NUMERIC value in ", "TEXT value in ", "non-",
     "CHECK constraint failed",
 )  # fmt: skip
-_STRUCTURAL: Final = "*** in database main ***"  # begins its report of damaged b-trees
+_STRUCTURAL: Final = "*** in database main ***"  # starts SQLite's report of damaged b-trees
 _FTS5_INDEX_TABLES: Final = {
     "_data": "(id INTEGER PRIMARY KEY, block BLOB)",
     "_idx": "(segid, term, pgno, PRIMARY KEY(segid, term)) WITHOUT ROWID",
@@ -68,7 +68,7 @@ _KEPT_OBJECTS: Final = f"""SELECT type, name, sql FROM sqlite_schema
 
 
 def refused(code: int, reason: str, remedy: str = "") -> StatementError:
-    """Return the error for a restore that has changed nothing."""
+    """Return the error for a restore that failed without changing the database."""
     message = f"cannot restore the file: {reason}. The database is unchanged"
     if remedy:
         message += f". {remedy}"
@@ -82,7 +82,7 @@ def _damaged(detail: str) -> StatementError:
 
 @contextmanager
 def refusing() -> Iterator[None]:
-    """Turn any failure of work on the temporary files into a StatementError."""
+    """Convert any failure while working on a restore's temporary files into a StatementError."""
     try:
         yield
     except OSError as error:
@@ -107,26 +107,31 @@ def refusing() -> Iterator[None]:
 
 @dataclass(slots=True)
 class _Findings:
-    """What SQLite's integrity check left open."""
+    """The tables and indexes that need more work after SQLite's integrity check."""
 
     unchecked: set[str] = field(default_factory=set)  # tables, in lower case
-    stale_indexes: list[str] = field(default_factory=list)  # see ``renewal``
+    stale_indexes: list[str] = field(default_factory=list)  # see ``reindex``
 
 
 class Image:
-    """The temporary files of one restore. Its methods block, and run one at a time."""
+    """The uploaded and the rebuilt database file of one restore.
+
+    Its methods block and must not run concurrently.
+    """
 
     def __init__(
         self, files: ScratchFiles, is_over: Callable[[], bool], deadline: Deadline | None = None
     ) -> None:
-        """``is_over`` returns true once the work should be interrupted; likewise ``deadline``."""
+        """The work is interrupted when ``is_over`` returns True or ``deadline`` passes."""
         self._deadline = deadline
         self._files = files
         self._is_over = is_over
 
-    # --- before the restore has the writer ------------------------------------------------------
+    # --- before the restore holds the write lock --------------------------------------------------
     def prepare(self, page_size: int) -> int:
-        """Check ``UPLOAD``, rebuild it as ``PREPARED`` and delete it; return the new size in bytes.
+        """Check the upload, rebuild it as PREPARED_FILE and delete it.
+
+        Return the new size in bytes.
 
         The server's own tables in the upload are left out. Raises StatementError.
         """
@@ -159,9 +164,10 @@ class Image:
             return self._size_bytes()
 
     def _check_header(self) -> bytes:
-        """Refuse a file that is truncated or no database; return its header, empty if it is empty.
+        """Refuse a truncated file or one that is not a database, and return its header.
 
-        SQLite itself would read the missing end of a page as zeros.
+        The header of an empty file is empty. SQLite itself would read the missing end of a page as
+        zeros.
         """
         with closing(self._files.open(UPLOAD)) as file:
             size_bytes, header = file.size(), file.pread(HEADER_BYTES, 0)
@@ -203,12 +209,13 @@ class Image:
                 if any(header[where]):
                     file.pwrite(header[where], where.start)
 
-    # --- while the restore has the writer -------------------------------------------------------
+    # --- while the restore holds the write lock ---------------------------------------------------
     def take_over_state(self, session: Connection) -> int:
-        """Give ``PREPARED`` the server's own state of the database; return its size in bytes.
+        """Copy the server's own tables from the live database into the prepared file.
 
-        Idempotency keys and the change log are kept, and the restore is appended to that log.
-        Raises StatementError, or apsw.Error if ``session``, the writer of the database, fails.
+        This preserves the idempotency keys and the change log, and appends the restore to that log.
+        Returns the file's size in bytes. Raises StatementError, or apsw.Error if ``session``, the
+        writer connection of the live database, fails.
         """
         objects = session.execute(_KEPT_OBJECTS).fetchall()
         old_log = Guard.of(session).log_of(session)
@@ -229,7 +236,7 @@ class Image:
                 return self._size_bytes()
 
     def pages(self, chunk_bytes: int) -> Iterator[bytes]:
-        """Yield the content of ``PREPARED`` in chunks. Raises StatementError."""
+        """Yield the content of the prepared file in chunks. Raises StatementError."""
         with refusing(), closing(self._files.open(PREPARED)) as file:
             for offset in range(0, file.size(), chunk_bytes):
                 yield file.pread(chunk_bytes, offset)
@@ -240,7 +247,7 @@ class Image:
 
     @contextmanager
     def _connect(self, name: str) -> Iterator[Connection]:
-        """Open a file with the functions and limits that decide whether a member can load it."""
+        """Open a temporary file with the same functions and limits as a member's connection."""
         vfs = ScratchVFS(self._files)
         flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_URI
         connection = limits = execution = None
@@ -260,7 +267,7 @@ class Image:
             if connection is not None:
                 connection.close(True)
             vfs.unregister()
-            # A stop can show as any error, or as a check that SQLite could not make.
+            # A stop can appear as any error, or as a check that SQLite could not complete.
             if execution is not None and execution.stop_reason is not None:
                 raise refused(apsw.SQLITE_INTERRUPT, _TOO_EXPENSIVE)
 
@@ -412,7 +419,7 @@ def _rebuild_indexes(target: Connection, names: Sequence[str]) -> None:
 
 
 def _copy_rows(session: Connection, target: Connection, table: str) -> None:
-    """Copy a table of the server. Only a failure of ``target`` is a refusal."""
+    """Copy one of the server's tables. Only a failure of ``target`` becomes a restore error."""
     with closing(session.execute(f"SELECT * FROM {quoted(table)}")) as cursor:  # noqa: S608
         while rows := list(islice(cursor, _COPIED_ROWS)):
             marks = ", ".join("?" * len(rows[0]))

@@ -33,7 +33,7 @@ class ScratchFiles(Protocol):
 
 
 class ScratchVFS(apsw.VFS):
-    """Keeps all files of its connections in ``files``. The owner calls ``unregister``."""
+    """A SQLite VFS that keeps all files in a scratch directory. Its owner calls ``unregister``."""
 
     def __init__(self, files: ScratchFiles) -> None:
         self.vfs_name = f"dqlite-scratch-{next(_serial)}"
@@ -41,7 +41,7 @@ class ScratchVFS(apsw.VFS):
         self._files = files
 
     def xOpen(self, name: Any, flags: list[int]) -> Any:  # noqa: N802
-        """Open or create a file. SQLite passes no name for a file that it sorts in."""
+        """Open or create a file. SQLite passes no name for a temporary file."""
         flags[1] = flags[0]
         files = self._files
         if name is None:
@@ -100,5 +100,5 @@ class UnlockedFile:
         return 512
 
     def xDeviceCharacteristics(self) -> int:  # noqa: N802
-        """Promise nothing about the device."""
+        """Return 0: the device makes no special guarantees."""
         return 0

@@ -1,4 +1,4 @@
-"""Users' statements: one at a time, within limits, with typed results and SQLite's own errors."""
+"""Execution of users' SQL statements within resource limits, with SQLite's own error codes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from dqlite_py.vfs.sums import DamagedPageError
 Value: TypeAlias = int | float | str | bytes | None
 Parameters: TypeAlias = Sequence[Value] | Mapping[str, Value]
 Row: TypeAlias = tuple[Value, ...]
-# Gets columns, and rows as SQLite finds them: whoever keeps none holds one in memory.
+# Receives the columns and a lazy iterator of rows, so only one row needs to be in memory.
 Take: TypeAlias = Callable[[list[tuple[str, str]], Iterable[Row]], None]
 
 BUSY_SNAPSHOT: Final = apsw.SQLITE_BUSY_SNAPSHOT
@@ -50,7 +50,7 @@ MISUSE: Final = apsw.SQLITE_MISUSE
 INTERRUPTED: Final = apsw.SQLITE_INTERRUPT
 NO_MEMORY: Final = apsw.SQLITE_NOMEM
 ENDED: Final = apsw.SQLITE_ABORT_ROLLBACK
-# Statements that say how many rows they changed.
+# Statements that report how many rows they changed.
 _COUNTED: Final = statement_pattern(r"(?:insert|update|delete|replace|with)\b")
 _VACUUMS: Final = statement_pattern(r"vacuum\b")
 _SEVERAL: Final = "more than one statement: each goes in a string of its own"
@@ -69,30 +69,31 @@ _SCHEMA_TOO_DEEP: Final = (
 _DEFERS: Final = "defer_foreign_keys"
 _SHADOW: Final = """SELECT 1 FROM pragma_table_list
     WHERE schema = 'main' AND type = 'shadow' AND name = ? COLLATE NOCASE"""
-_LOOK_STEPS: Final = 20_000  # of SQLite's virtual machine, a few ms, between looks at the clock
+_LOOK_STEPS: Final = 20_000  # SQLite VM steps (a few ms) between two checks of the clock
 _LONG_TEXT_CHARACTERS: Final = 64 << 10  # analyzing it takes milliseconds in Python
 _MESSAGE_CHARACTERS_MAX: Final = 64 << 10
 _DEFERRED_KEYS: Final = apsw.SQLITE_DBSTATUS_DEFERRED_FKS
-# Whose fault an error is: these are never the statement's. A virtual table's own damage is, and so
-# is SQLITE_FULL: a transaction writes no file, and a table may have no numbers left for its rows.
+# A statement never causes these errors. It can cause corruption of a virtual table, and
+# SQLITE_FULL: a transaction writes no file, but a table can run out of rowids.
 _NOT_THE_STATEMENTS = (apsw.IOError, apsw.CantOpenError, apsw.NotADBError)
 
 
 class StatementError(RequestRefused):
-    """SQLite refused a statement of a user, or its result exceeds a limit.
+    """SQLite rejected a user's statement, or its result exceeds a limit.
 
-    ``code`` is SQLite's extended result code, ``offset`` counts characters, -1 where it says none.
+    ``code`` is SQLite's extended result code. ``offset`` is the position of the error in the
+    statement, in characters, or -1 if it is unknown.
     """
 
     FIELDS = ("code", "message", "statement", "offset")
     code: int
     message: str
-    statement: int  # which of the request, from 0
+    statement: int  # its index in the request, from 0
     offset: int
 
     @property
     def name(self) -> str:
-        """The code's name, such as SQLITE_CONSTRAINT_UNIQUE."""
+        """The name of the result code, such as SQLITE_CONSTRAINT_UNIQUE."""
         names = apsw.mapping_extended_result_codes, apsw.mapping_result_codes
         return str(
             next((known[self.code] for known in names if self.code in known), "SQLITE_ERROR")
@@ -101,16 +102,16 @@ class StatementError(RequestRefused):
 
 @dataclass(slots=True)
 class Result:
-    """What a statement came to, over all its runs."""
+    """The columns, rows and counters of one statement, over all of its parameter sets."""
 
     columns: list[tuple[str, str]] = field(default_factory=list)  # name, declared type or ""
     rows: list[Row] = field(default_factory=list)
     rows_affected: int = 0
-    changes: int = 0  # those of the last run
-    total_changes: int = 0  # those of triggers and foreign keys too
+    changes: int = 0  # of the last parameter set
+    total_changes: int = 0  # including changes by triggers and foreign key actions
     last_insert_rowid: int = 0
-    writes: bool = False  # whether it may have changed the database
-    tables: Tables = NONE  # that it may have changed
+    writes: bool = False
+    tables: Tables = NONE  # may include more than were really changed
 
 
 class Statements:
@@ -129,15 +130,16 @@ class Statements:
         may_write: bool = False,
         deadline: Deadline | None = None,
     ) -> None:
-        """``connection`` is a session of a ``Database``; ``is_late`` tells whether time is over.
+        """``connection`` is a connection of a ``Database``.
 
-        Without ``shows_rows`` statements that return rows are refused. With ``savepoints``, which
-        are the user's then, or to ``go_on`` after one that is refused, each is undone alone.
+        Without ``may_return_rows``, statements that return rows are refused. ``savepoints`` allows
+        the user's own savepoints. With ``savepoints`` or ``continue_on_error``, a failed statement
+        is rolled back alone. ``state`` is the client's connection state; without it the previous
+        state stays in effect. With ``may_write``, changes are recorded in the change log if it is
+        enabled.
 
-        ``state`` is what the user's connection has; without it the one before stays in force. With
-        ``may_write`` changes are written down if the database has a log of them.
-
-        SQLite calls ``is_late`` between steps, and the watchdog's thread checks ``deadline``.
+        SQLite calls ``is_late`` between steps to check for a timeout, and the watchdog thread
+        checks ``deadline``.
         """
         assert isinstance(connection, apsw.Connection)
         self._connection = connection
@@ -146,25 +148,25 @@ class Statements:
         if state is not None:
             self._guard.state.put(state)
         self._log = self._guard.log_of(connection) if may_write else None
-        self._unwritten = 0  # changes for the log that will not be taken back
+        self._unwritten = 0  # pending changes that a failure does not roll back
         self._goes_on, self._undoes_each = go_on, go_on or savepoints
         self._shows_rows = shows_rows
         self._is_late = is_late
-        self.room_bytes = result_bytes_max  # for rows still to come
-        self._is_plain: bool | None = None  # all that was written is in tables without a module
-        self._number = self._questions = 0  # the latter of the guard, when the statement began
-        self._ahead = 0  # characters of ours before a statement
+        self.room_bytes = result_bytes_max
+        self._is_plain: bool | None = None  # None until something is written
+        self._number = self._questions = 0  # the call count is that at the start of the statement
+        self._ahead = 0  # characters that a rewrite inserted before the statement
         self._late = self._defers_keys = False
-        self._knows_schema = False  # the guard does, as it is now
-        self._inside = self._between_runs = False  # the savepoint of a run
+        self._knows_schema = False  # the authorizer's cached schema is current
+        self._inside = self._between_runs = False  # each run may have its own savepoint
         self._deadline, self._may_write = deadline, may_write
-        # Of the running or the last statement:
+        # State of the running or the last statement:
         self._execution: Execution | None = None
         self._positional: Positional | None = None
-        self._schema_bytes: int | None = None  # before it, if it changes the schema
+        self._schema_bytes: int | None = None  # the size before it, if it changes the schema
         self._has_large_constants = False
-        self._rejected_sql = ""  # its text as SQLite saw it, if that failed with SQLITE_ERROR
-        self.failed_halfway = False  # the last statement: rows that it has changed stay so
+        self._rejected_sql = ""  # the text that SQLite saw, if it failed with SQLITE_ERROR
+        self.failed_halfway = False  # the last statement failed, but its changed rows remain
 
     def run(
         self,
@@ -172,10 +174,11 @@ class Statements:
         runs: Sequence[Parameters] = (),
         take: Take | None = None,
     ) -> Result:
-        """Run one statement once for each of ``runs``, or once without parameters.
+        """Run one statement once for each parameter set in ``runs``, or once without parameters.
 
-        ``take`` is given the rows of each run in place of the result, which then has none, and sees
-        to their size. Raises StatementError, or apsw.Error for what is not the statement's fault.
+        If ``consume`` is given, it receives the rows of each run and must limit their total size,
+        and the result has no rows. Raises StatementError, or apsw.Error for a failure that the
+        statement did not cause.
         """
         if self._log is None:
             return self._run_here(sql, runs, take)
@@ -185,13 +188,14 @@ class Statements:
             done = True
         finally:
             if (done or stays) and self._connection.in_transaction:
-                takes_back = self._guard.touched.is_savepoint  # which is no change of the schema
+                # Rolling back to one is not a schema change.
+                takes_back = self._guard.touched.is_savepoint
                 self._log.ran("" if takes_back else sql, stays=stays)
                 self._unwritten = self._log.count
         return result
 
     def _run_here(self, sql: str, runs: Sequence[Parameters], take: Take | None) -> Result:
-        """Run the statement as it is meant here."""
+        """Rewrite the statement for a replicated database, and run it."""
         if self._guard.state.drops_alone and self._guard.state.keys_hold and _DROPS.match(sql):
             self._guard.state.enforce_keys(False)
             try:
@@ -234,7 +238,8 @@ class Statements:
                     raise
                 raise refused from error
             finally:
-                del refused  # a cycle with its traceback would keep the statement and its rows
+                # A reference cycle with its traceback would retain the statement and its rows.
+                del refused
         finally:
             guard.end()
             connection.set_progress_handler(None, id=self)
@@ -289,18 +294,18 @@ class Statements:
                 self._count(result)
             if self._schema_bytes is not None:
                 self._require_small_schema(self._schema_bytes)
-            if self._goes_on:  # each is as a transaction of its own
+            if self._goes_on:  # each run acts as a transaction of its own
                 self._require_keys()
             if self._inside:
-                self._leave()  # virtual tables write their rows then, which SQLite counts
+                self._leave()  # virtual tables flush their rows here, which SQLite counts
             else:
-                cursor.exec_trace = None  # the next run is of the same statement
+                cursor.exec_trace = None  # the remaining runs use the same statement
 
     def _admit(self, sql: str) -> None:
         """Raise StatementError if the statement must not even be compiled."""
         if SUPERVISOR.preempts:
             raise self._out_of_memory()
-        if len(sql) > _LONG_TEXT_CHARACTERS and self._stops():  # this waits for a time slice
+        if len(sql) > _LONG_TEXT_CHARACTERS and self._stops():  # this call waits for a time slice
             raise apsw.InterruptError("interrupted")
         if not self._knows_schema:
             self._guard.see_schema(self._connection)
@@ -369,7 +374,7 @@ class Statements:
         return [(self._original(name), declared) for name, declared in named(description)]
 
     def _original(self, text: str) -> str:
-        """Return a part of the rewritten statement as the user has written it."""
+        """Undo the rewrites in a part of the statement, to show it as the user wrote it."""
         return without_checks(text if self._positional is None else self._positional.original(text))
 
     def _count(self, result: Result) -> None:
@@ -378,18 +383,19 @@ class Statements:
         self._guard.state.counted(result.changes)
 
     def _count_failed(self, start: int) -> None:
-        """Note what a statement has changed that failed; ``start`` were all changes before.
+        """Record the changes of a failed statement. ``start`` is the total of changes before it.
 
-        If it never ran, as its table is gone, SQLite tells what another user's has changed.
+        If the statement never ran, for example because its table is gone, SQLite still reports the
+        changes of another client's statement.
         """
         changes = self._connection.changes()
         if not changes or self._guard.state.total_changes() != start:
             self._guard.state.counted(changes)
 
     def compiles(self, sql: str) -> bool:
-        """Return False for an INSERT, UPDATE or DELETE that has just failed before it ran."""
+        """Return False if ``sql``, which just failed, is a write that SQLite cannot compile."""
         if not _COUNTED.match(sql) or not self._rejected_sql:
-            return True  # a pragma can take effect when compiled, and no limit is in force here
+            return True  # a pragma can take effect when compiled, and no limit applies here
         try:
             described(self._connection, self._rejected_sql, (), USERS)
         except apsw.SQLError:
@@ -399,19 +405,20 @@ class Statements:
         return True
 
     def touched(self) -> Touched:
-        """Return what the present or last statement touches, once it has begun to run."""
+        """Return the tables that the current or last statement uses, once it has started."""
         return self._guard.settled(self._connection)
 
     def write_blob(self, table: str, column: str, rowid: int, offset: int, data: bytes) -> None:
-        """Overwrite a part of a blob that exists; raises as ``run`` does.
+        """Overwrite part of an existing blob. Raises like ``run``.
 
-        SQLite asks no authorizer about it, and would let even its schema be written over, after
-        which no member could open the database.
+        SQLite does not call the authorizer for blob writes. It would even allow overwriting the
+        schema, after which no member could open the database, so this method checks the table
+        itself.
         """
         for reserved in (OURS, SQLITES):
             if table.lower().startswith(reserved):
                 raise self._error(apsw.SQLITE_AUTH, f"tables named {reserved}... are the server's")
-        if self._is_shadow(table):  # damage there shows at COMMIT only
+        if self._is_shadow(table):  # damage to a shadow table would surface only at COMMIT
             raise self._error(apsw.SQLITE_AUTH, f"{table} belongs to a virtual table")
         try:
             with self._connection.blob_open("main", table, column, rowid, True) as blob:
@@ -431,10 +438,11 @@ class Statements:
             return bool(self._connection.execute(_SHADOW, (table,)).fetchall())
 
     def end(self) -> int:
-        """See that nothing is left for later that may fail: at COMMIT nobody could say whose it is.
+        """Finish the request by running the work that SQLite would defer to COMMIT.
 
-        That is foreign keys, and what virtual tables still hold in memory: a savepoint makes them
-        write it. Returns how many rows they wrote, which SQLite counts among all changes.
+        A failure at COMMIT could not be attributed to one request of the batch. This checks
+        deferred foreign keys, and uses a savepoint to make virtual tables flush their buffers.
+        Returns the number of rows that they wrote, which SQLite includes in the total changes.
         """
         before = self._connection.total_changes()
         if not self._is_plain:
@@ -450,24 +458,25 @@ class Statements:
         return written
 
     def _require_keys(self) -> None:
-        """Raise StatementError if a row refers to none, which SQLite would only say at COMMIT."""
+        """Raise StatementError for a violated deferred foreign key, without waiting for COMMIT."""
         if self._connection.status(_DEFERRED_KEYS)[0]:
             raise self._error(apsw.SQLITE_CONSTRAINT_FOREIGNKEY, "FOREIGN KEY constraint failed")
 
     @property
     def may_go_on(self) -> bool:
-        """Whether a statement that was refused has left all others as they were: see ``go_on``."""
+        """Whether the last failed statement left the transaction open, without partial changes."""
         return not self.failed_halfway and self._connection.in_transaction
 
     @property
     def log_bytes(self) -> int:
-        """By how much the log of changes has made the database larger, once this has ended."""
+        """How much the change log has enlarged the database. Valid after ``end``."""
         return 0 if self._log is None else self._log.grown_bytes
 
     def forget_settings(self) -> None:
-        """Undo what a request has set until the end of its transaction: others go on with that.
+        """Reset ``defer_foreign_keys``, so it does not affect later requests in the same batch.
 
-        Only if it has: SQLite compiles all statements anew after such a pragma.
+        The pragma runs only if this request may have set it, because it makes SQLite recompile all
+        statements.
         """
         if self._defers_keys:
             self._connection.execute("PRAGMA defer_foreign_keys=0")
@@ -475,9 +484,10 @@ class Statements:
     def _examines(
         self, result: Result, runs: Sequence[Parameters]
     ) -> Callable[[apsw.Cursor, str, Any], bool]:
-        """Return what sees to it that there is one statement, and describes it in ``result``.
+        """Return an exec tracer that allows only one statement, and describes it in ``result``.
 
-        In an interactive transaction each run that writes gets a savepoint, to be undone alone.
+        In an interactive transaction each run that writes gets a savepoint, so that it can be
+        rolled back alone.
         """
         found = False
 
@@ -490,7 +500,8 @@ class Statements:
             found, self._between_runs = True, False
             self._questions = self._guard.questions
             self._guard.compiles_again()
-            # It may have been compiled for a transaction, and SQLite ask no more.
+            # The statement may be cached from an interactive transaction, so SQLite skips the
+            # authorizer.
             if self._guard.touched.is_savepoint and not self._guard.savepoints:
                 raise self._error(apsw.SQLITE_AUTH, NO_SAVEPOINTS)
             if cursor.description and not self._shows_rows:
@@ -504,7 +515,8 @@ class Statements:
             if self._guard.touched.changes_schema:
                 self._schema_bytes = self._guard.limits.schema_bytes()
             self._guard.limits.restrict(self._guard.touched)
-            if not _COUNTED.match(sql):  # others may change it, and nobody else does meanwhile
+            # Other statements may change the schema; no other client can.
+            if not _COUNTED.match(sql):
                 self._knows_schema = False
             if cursor.description:
                 qualified = self._guard.state.qualify_columns
@@ -516,7 +528,7 @@ class Statements:
         return begins
 
     def _ours(self, text: str, parameters: Parameters = ()) -> list[Row]:
-        """Run a statement of ours while one of the user's is judged."""
+        """Run one of the server's statements with the authorizer disabled."""
         was_on, self._guard.on = self._guard.on, False
         try:
             return self._connection.execute(text, parameters).fetchall()
@@ -524,7 +536,7 @@ class Statements:
             self._guard.on = was_on
 
     def _leave(self) -> None:
-        """Keep what one run has written."""
+        """Release the savepoint of one run, keeping its changes."""
         self._inside, self._between_runs = False, True
         if self._connection.in_transaction:
             self._ours("RELEASE statement")
@@ -532,12 +544,13 @@ class Statements:
             self._unwritten = self._log.count
 
     def _undo(self, cursor: apsw.Cursor, error: BaseException) -> None:
-        """End a run that failed.
+        """Close the cursor of a failed run, and roll back its changes.
 
-        The error would keep the cursor alive, and so a statement under way, which keeps its
-        snapshot and forbids savepoints. SQLite does not know that its rows were refused. Of a
-        constraint it does, and has undone what the conflict clause says: OR FAIL keeps rows. It
-        does not tell which, so where changes are written down none is kept.
+        The exception would otherwise keep the statement active, which retains its snapshot and
+        prevents savepoints. SQLite does not know that the server refused the rows, so the savepoint
+        is rolled back here. After a constraint violation SQLite has already applied the conflict
+        clause, and OR FAIL keeps earlier rows. It does not report which rows, so with the change
+        log enabled none are kept.
         """
         cursor.close(True)
         if self._log is not None:
@@ -554,7 +567,7 @@ class Statements:
             raise self.too_large()
 
     def too_large(self) -> StatementError:
-        """Return the refusal of a result that there is no room for."""
+        """Return the error for a result that exceeds the size limit."""
         return self._error(apsw.SQLITE_TOOBIG, "the result is too large: ask for fewer rows")
 
     def _stops(self) -> bool:
@@ -573,14 +586,14 @@ class Statements:
         return StatementError(code=code, message=message, statement=self._number, offset=at)
 
     def _refusal(self, sql: str, error: Exception) -> Exception:
-        """Return what to raise for an error of a statement."""
+        """Return the exception to raise for an error that occurred while running a statement."""
         if isinstance(error, apsw.BindingsError):
             said = " ".join(str(error).partition("  Current offset")[0].split())
             return self._error(apsw.SQLITE_RANGE, f"parameters do not fit: {said}")
         if isinstance(error, KeyError):
             why = f"parameters do not fit: there is no value for :{error.args[0]}"
             return self._error(apsw.SQLITE_RANGE, why)
-        # The lowered limits of a stopped statement can show as any error.
+        # The lowered limits of a stopped statement can cause any error.
         reason = None if self._execution is None else self._execution.stop_reason
         if reason is StopReason.MEMORY or isinstance(error, MemoryError | apsw.NoMemError):
             return self._out_of_memory()
@@ -593,10 +606,11 @@ class Statements:
         return self._sqlite_refusal(sql, error) if is_the_statements(error) else error
 
     def _inconsistency(self, error: apsw.Error) -> Exception:
-        """Return what to raise for SQLITE_CORRUPT: ``error`` itself if the file is damaged.
+        """Return the exception to raise for SQLITE_CORRUPT: ``error`` itself if the file is
+        damaged.
 
-        Users can make an index disagree with its table, for example by adding a column. That
-        is the same on every member, so another member's file would not help.
+        Users can make an index disagree with its table, for example by adding a column. That is the
+        same on every member, so a repair from another member's file would not help.
         """
         if isinstance(error, DamagedPageError):
             return error
@@ -613,7 +627,7 @@ class Statements:
         return self._error(apsw.SQLITE_CORRUPT, message)
 
     def _sqlite_refusal(self, sql: str, error: apsw.Error) -> StatementError:
-        """Return SQLite's error in terms of the text that the user has sent."""
+        """Return SQLite's error with its message and offset mapped to the user's original text."""
         code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
         at: int = getattr(error, "error_offset", -1)
         original = self._original
@@ -623,7 +637,8 @@ class Statements:
             return self._error(apsw.SQLITE_TOOBIG, self._guard.limits.allowance.explain(str(error)))
         if isinstance(error, apsw.AuthError):
             return self._error(code, self._guard.refusal or str(error), at)
-        if _VACUUMS.match(sql) and "within a transaction" in str(error):  # as if another way worked
+        # SQLite's text implies it could work elsewhere.
+        if _VACUUMS.match(sql) and "within a transaction" in str(error):
             return self._error(code, _VACUUM_INTO, at)
         return self._error(code, self._guard.limits.allowance.explain(original(str(error))), at)
 
@@ -636,35 +651,35 @@ def _row_bytes(row: Row) -> int:
 
 
 def is_the_statements(error: apsw.Error) -> bool:
-    """Tell whether an error is a statement's own, and not the disk's, the file's or a stop's."""
+    """Return whether the statement itself caused ``error``, not the disk, file or an interrupt."""
     code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
     others = (*_NOT_THE_STATEMENTS, apsw.InterruptError)
     return not isinstance(error, others) and code != apsw.SQLITE_CORRUPT
 
 
-# --- reads in the thread of who asks --------------------------------------------------------------
-ROOM_BYTES: Final = 16 << 20  # of one answer, as Python counts them; longer ones come in pieces
+# --- direct reads on the caller's thread ----------------------------------------------------------
+ROOM_BYTES: Final = 16 << 20  # measured as Python objects; larger results are streamed
 _PIECE_ROWS: Final = 1000
 ANYBODYS: Final = ConnectionState()
 
 
 class Found(NamedTuple):
-    """An answer that is here as a whole; each column is its name and its declared type or None."""
+    """The complete result of a direct query, with its columns as a PEP 249 description."""
 
     columns: tuple[tuple[str, str | None, None, None, None, None, None], ...]
     rows: list[Row]
-    reads: Tables  # that it rests on
+    reads: Tables
 
 
 class _Only:
-    """Sees to it that there is one statement, and remembers its columns."""
+    """An exec tracer that allows only one statement, and records its columns."""
 
     __slots__ = ("_guard", "columns", "questions")
 
     def __init__(self, guard: Guard) -> None:
         self._guard = guard
         self.columns: Any = None
-        self.questions = guard.questions  # when it began
+        self.questions = guard.questions  # when the statement began
 
     def __call__(self, cursor: apsw.Cursor, _sql: str, _bindings: Any) -> bool:
         if not cursor.has_vdbe:
@@ -683,13 +698,13 @@ def look(
     *,
     is_late: Callable[[], bool] | None = None,
 ) -> Found | None:
-    """Run one statement on a connection that can not write, outside of a transaction.
+    """Run one query on the caller's thread, on a read-only connection outside of a transaction.
 
-    Returns None if SQLite or we refuse it, or if its answer is another's or too long. Raises
-    apsw.Error for what is not the statement's fault.
+    Returns None if the statement is rejected, must run on the leader, or has too large a result.
+    Raises apsw.Error for a failure that the statement did not cause.
 
-    With ``is_late`` it is to be short: it is interrupted after a few steps, or when that tells so,
-    and the connection refuses large values from then on.
+    With ``is_late``, the inline limits apply: the query is interrupted after a few steps or when
+    ``is_late`` returns True, and the connection refuses large values from then on.
     """
     assert isinstance(connection, apsw.Connection)
     guard = Guard.of(connection)
@@ -747,10 +762,11 @@ def _look(
 def refusal(
     connection: object, sql: str, parameters: Parameters, state: ConnectionState
 ) -> StatementError | None:
-    """Return why ``look`` has no answer, if that is the statement's own fault."""
+    """Run a query for which ``run_direct_query`` returned None, and return its error, if any."""
     asked = Statements(connection, is_late=bool, result_bytes_max=0, state=state)
 
-    def weigh(_columns: object, rows: Iterable[Row]) -> None:  # as ``look`` does
+    # The same limit as ``run_direct_query``.
+    def weigh(_columns: object, rows: Iterable[Row]) -> None:
         if _fetch(iter(rows), _PIECE_ROWS, ROOM_BYTES) is None:
             raise asked.too_large()
 
@@ -762,7 +778,7 @@ def refusal(
 
 
 def _fetch(cursor: Iterator[Row], chunk_rows: int, room_bytes: int) -> list[Row] | None:
-    """Return all rows, or None if they fill a chunk and take more than ``room_bytes``."""
+    """Return all rows, or None if they fill a chunk and take more than ``max_bytes``."""
     rows = chunk = list(islice(cursor, chunk_rows))
     if len(rows) < chunk_rows:
         return rows

@@ -1,9 +1,9 @@
 """Memory limits for user statements, and stopping a statement from another thread.
 
-SQLite has one heap per process and does not account it by connection, so there is one budget for
-all user statements together, and one ``SUPERVISOR``. See docs/decisions/0019-statement-limits.md.
+SQLite has one heap per process and does not account for it by connection, so all user statements
+share one budget and one ``STATEMENT_SUPERVISOR``. See docs/decisions/0019-statement-limits.md.
 
-No locks: each shared operation is a single attribute access or a single call on a set.
+There are no locks: each shared operation is a single attribute access or a single call on a set.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Deadline(Protocol):
         """Return whether the statement must end."""
 
     def page_faults(self) -> int:
-        """Return how many new pages of memory the statement's thread has touched so far."""
+        """Return how many new memory pages the statement's thread has touched so far."""
 
 
 @cache
@@ -74,7 +74,7 @@ def _limits_offset() -> int:
 
 
 class Execution:
-    """One user statement, from before it is compiled until it has ended."""
+    """One user statement under supervision, from before it is compiled until it ends."""
 
     __slots__ = (
         "_address",
@@ -116,12 +116,12 @@ class Execution:
 
     @property
     def is_interrupted(self) -> bool:
-        """Whether another thread has interrupted the statement. Only its own thread asks."""
+        """Whether another thread has interrupted the statement. Read only by its own thread."""
         return self.stop_reason is not None or self._connection.is_interrupted
 
     def finish(self) -> None:
         """Undo the effect of ``stop`` on the connection; later calls of ``stop`` do nothing."""
-        # ``stop`` sets its flag before it reads ours, so it either sees ours or is seen here.
+        # ``stop`` sets its flag before it reads this one, so one of the two threads sees the other.
         self._is_active = False
         while self._is_stopping:
             apsw.sleep(1)
@@ -135,11 +135,11 @@ class Execution:
 
 
 class Supervisor:
-    """Knows the running user statements, and keeps them within the memory budget."""
+    """Tracks the running user statements, and keeps them within the shared memory budget."""
 
     def __init__(self) -> None:
         self.budget_bytes = DEFAULT_BUDGET_BYTES
-        # Whether the budget applies to all of SQLite's heap. If not, the process belongs to a
+        # Whether the budget applies to SQLite's whole heap. If not, the server is embedded in a
         # program that may use the same library, and only growth during a statement counts.
         self.owns_heap = False
         self.running: set[Execution] = set()
@@ -150,22 +150,22 @@ class Supervisor:
         self._preempting: set[object] = set()  # retries for which all user statements stop
 
     def configure(self, budget_bytes: int, *, owns_heap: bool) -> None:
-        """Set the budget, before any statement runs."""
+        """Set the memory budget. Call this before any statement runs."""
         self.budget_bytes, self.owns_heap = budget_bytes, owns_heap
 
     @property
     def row_bytes_max(self) -> int:
-        """The largest row of a result. It is copied several times on its way to the client."""
+        """The size limit of a result row, which is copied several times before it is sent."""
         return self.budget_bytes // 2
 
     @property
     def schema_bytes_max(self) -> int:
-        """The largest parsed schema of one database. Each of its connections holds a copy."""
+        """The size limit of a database's parsed schema, of which each connection holds a copy."""
         return self.budget_bytes // 16
 
     @property
     def is_under_pressure(self) -> bool:
-        """Whether connections should give up their caches."""
+        """Whether SQLite's heap is so large that connections should release their caches."""
         return self.owns_heap and apsw.memory_used() > self.budget_bytes // 4
 
     @property
@@ -210,17 +210,17 @@ class Supervisor:
         return used_bytes > self.budget_bytes and grown_bytes > self.budget_bytes // 8
 
     def must_stop(self, execution: Execution) -> bool:
-        """Return whether a statement is to end; for its own progress handler."""
+        """Return whether a statement must stop. Called by the statement's own progress handler."""
         if not self.is_watched and self.exceeds_budget(execution):
             execution.stop_reason = StopReason.MEMORY
         return execution.stop_reason is not None
 
     def apply_hard_limit(self) -> None:
-        """Set SQLite's hard heap limit, which is in force only while a user statement runs."""
+        """Set SQLite's hard heap limit, which applies only while a user statement runs."""
         if not self.owns_heap:
             return
         applied_bytes = None
-        # If another thread changes the state in between, the last one to write corrects it.
+        # If another thread changes the state concurrently, the last writer corrects the limit.
         while (wanted_bytes := self._wanted_limit_bytes()) != applied_bytes:
             apsw.hard_heap_limit(wanted_bytes)
             applied_bytes = wanted_bytes

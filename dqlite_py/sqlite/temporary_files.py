@@ -19,8 +19,8 @@ from dqlite_py.vfs.sums import PageSums
 from dqlite_py.vfs.wal import MainFileOpener, NodeVFS, VirtualWal
 
 TEMPORARY_BYTES_MAX: Final = 4 << 30  # of all temporary files of one database
-_CHECKED_BYTES: Final = 1 << 20  # the files grow by this much between two checks of the free space
-_JOURNAL_MEMORY_BYTES: Final = 2 << 20  # of each statement journal; a longer one goes to the disk
+_CHECKED_BYTES: Final = 1 << 20  # growth between two checks of the free space
+_JOURNAL_MEMORY_BYTES: Final = 2 << 20  # per statement journal; a longer one goes to disk
 _serial = itertools.count(1)
 
 
@@ -31,7 +31,7 @@ class TemporaryFileFailed(apsw.FullError):
 
 
 class TemporaryFiles:
-    """The temporary files of one database. Callable from any thread."""
+    """Creates SQLite's temporary files for one database and limits their size. Thread-safe."""
 
     def __init__(
         self,
@@ -40,13 +40,13 @@ class TemporaryFiles:
         require_room: Callable[[int], None],
         require_journal_room: Callable[[int], None] | None = None,
     ) -> None:
-        """``require_room`` raises OSError unless so many more bytes leave the disk's reserve free.
+        """``require_space(n)`` raises OSError if n more bytes would use the disk's reserve.
 
-        ``require_journal_room`` does that for statement journals. Without it only the disk itself
-        limits them.
+        ``require_journal_space`` does the same for statement journals. Without it, only the disk
+        itself limits them.
 
-        A file has a name in ``directory`` only for a moment. The server empties that directory at
-        its start, in case it has crashed in that moment.
+        Each file is unlinked right after it is created in ``directory``. The server empties that
+        directory at startup, in case it crashed in between.
         """
         self._disk = disk
         self._directory = directory
@@ -78,7 +78,10 @@ class TemporaryFiles:
     def grow(
         self, serial: int, size_bytes: int, require_room: Callable[[int], None] | None
     ) -> None:
-        """Admit that a file grows to this size. Raises OSError or TemporaryFileFailed."""
+        """Check and record that a file grows to ``size_bytes``.
+
+        Raises OSError or TemporaryFileFailed if it would exceed a limit.
+        """
         before_bytes = self._sizes[serial]
         if size_bytes <= before_bytes:
             return
@@ -94,7 +97,7 @@ class TemporaryFiles:
         self._sizes[serial] = size_bytes
 
     def forget(self, serial: int) -> None:
-        """Stop counting a file that was closed."""
+        """Stop counting the size of a file that was closed."""
         del self._sizes[serial]
 
 
@@ -152,7 +155,7 @@ class _File:
 
 
 class _Journal:
-    """A statement journal that needs no disk while it is short, so that a full disk can delete."""
+    """A statement journal that stays in memory while short, so deletes work on a full disk."""
 
     def __init__(self, open_file: Callable[[], DiskFile]) -> None:
         self._open_file = open_file
@@ -200,7 +203,7 @@ class _Journal:
 
 
 class DatabaseVFS(NodeVFS):
-    """A ``NodeVFS`` whose temporary files are ``temporary``'s, or else the operating system's."""
+    """A ``VirtualWalVFS`` that creates temporary files through ``TemporaryFiles``, if given."""
 
     def __init__(
         self,

@@ -1,8 +1,8 @@
-"""Which tables a statement reads and writes, as SQLite's authorizer tells it.
+"""The tables that a statement reads and writes, as reported to SQLite's authorizer.
 
-SQLite asks when it compiles a statement: about views, triggers and the actions of foreign keys too.
-What it does not tell of counts as every table: what virtual tables do by themselves, and SQLite's
-own tables. Whatever changes the schema writes every table.
+SQLite calls the authorizer while it compiles a statement, including its views, triggers and foreign
+key actions. Access that it does not report in full counts as access to all tables: the internal
+work of virtual tables, and SQLite's own tables. A schema change counts as a write to all tables.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ import apsw
 from dqlite_py.sqlite.costs import CostlyCalls
 
 Tables: TypeAlias = frozenset[str] | None
-"""Names in small letters; None for all there are."""
+"""A set of lower-case table names, or None for all tables."""
 
 NONE: Final[frozenset[str]] = frozenset()
 SCHEMA: Final = "sqlite_schema"
-KEPT_MAX: Final = 256  # more than apsw keeps compiled, of which SQLite asks nothing
+KEPT_MAX: Final = 256  # more than apsw caches; SQLite does not authorize a cached statement again
 _SCHEMAS: Final = ("sqlite_master", SCHEMA)
 _WRITES: Final = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
 _NOTHING: Final = (
@@ -35,26 +35,26 @@ _GROWS_SCHEMA: Final = (
     apsw.SQLITE_CREATE_VTABLE,
 )
 _CHECKS: Final = ("integrity_check", "quick_check", "foreign_key_check")  # pragmas, or their tables
-_OF_SCHEMA: Final = (  # pragmas that tell of nothing else
+_OF_SCHEMA: Final = (  # pragmas that read only the schema
     "foreign_key_list", "index_info", "index_list", "index_xinfo",
     "table_info", "table_list", "table_xinfo",
 )  # fmt: skip
 
 
 def joined(first: Tables, second: Tables) -> Tables:
-    """Return the tables of both."""
+    """Return the union of two table sets, where None means all tables."""
     return None if first is None or second is None else first | second
 
 
 def overlap(first: Tables, second: Tables) -> bool:
-    """Tell whether a table may be among both."""
+    """Return whether two table sets may have a table in common, where None means all tables."""
     if first is None:
         return second is None or bool(second)
     return bool(first) if second is None else not first.isdisjoint(second)
 
 
 class Touched:
-    """The tables of one statement, as long as SQLite does not compile it anew."""
+    """The tables that one statement may read and write, collected while SQLite compiles it."""
 
     __slots__ = (
         "_asked",
@@ -74,19 +74,19 @@ class Touched:
     def __init__(self) -> None:
         self.reads: Tables = NONE
         self.writes: Tables = NONE
-        self.needs_leader = False  # it uses an index that another version of SQLite has filled
+        self.needs_leader = False  # it uses an index that another SQLite version has built
         self._asked = self.is_settled = False
-        self.is_savepoint = False  # it sets one, or ends one
+        self.is_savepoint = False  # it creates, releases or rolls back to a savepoint
         self.changes_schema = False
-        # For ``connection_limits``: what decides the limits of the statement.
-        self.names: set[str] = set()  # of tables, views and triggers, in small letters
+        # The facts from which ``connection_limits`` derives the statement's limits.
+        self.names: set[str] = set()  # tables, views and triggers, in lower case
         self.evaluates_any_table = False  # it may compute indexes or columns of unnamed tables
         self.costly_calls: CostlyCalls | None = None
         self.is_analyzed = False  # ``costly_calls`` is known
         self.schema_token: int | None = None  # of the schema for which ``names`` is complete
 
     def note(self, operation: int, first: str, second: str = "", source: str | None = None) -> None:
-        """Take note of what the authorizer is asked; see sqlite3_set_authorizer."""
+        """Record one authorizer call. See sqlite3_set_authorizer for the arguments."""
         self._asked, self.is_settled = True, False
         name = first.lower()
         self.names.add(second.lower() if operation in _TABLE_IS_SECOND else name)
@@ -108,7 +108,7 @@ class Touched:
             self.reads = self.writes = None
 
     def settle(self, *, has_virtual: bool) -> None:
-        """Complete it, once its statement has begun to run; the schema may have virtual tables."""
+        """Complete the sets once the statement runs. With virtual tables, they mean all tables."""
         if has_virtual or not self._asked:
             self.reads = self.writes = None
         self.is_settled = True

@@ -1,7 +1,7 @@
-"""One bound on the memory of the open write transactions of all SQL databases in this process.
+"""A process-wide memory limit for the open write transactions of all SQL databases.
 
-Each transaction may keep some megabytes of pages in memory, and there may be one in each of
-hundreds of databases. Beyond the bound, their further pages go to their overflow files.
+Each transaction may keep several megabytes of pages in memory, and hundreds of databases may each
+have one. Above the limit, further pages go to the overflow files.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from dqlite_py.vfs.wal import VirtualWal
 
 MAX_BYTES = 24 << 20
 
-# Each writer's thread changes its own entry. An entry goes with a database that is closed.
+# Each writer thread changes only its own entry. An entry is removed when its WAL is collected.
 _HELD_BYTES: Final[dict[ref[VirtualWal], int]] = {}
 
 
 def count(wal: VirtualWal, first: int, end: int) -> None:
-    """(writer) Record that an open transaction has written the frames ``first`` up to ``end``."""
+    """Count an open transaction's frames [first, end) against the limit. Writer thread only."""
     _HELD_BYTES[ref(wal, _drop)] = max(0, min(end, wal.memory_limit) - first) * wal.frame_bytes
     if sum(_HELD_BYTES.copy().values()) > MAX_BYTES:
         wal.memory_limit = min(wal.memory_limit, end)
 
 
 def forget(wal: VirtualWal) -> None:
-    """(writer) The transaction has ended; its pages are gone, or count for checkpoints."""
+    """Stop counting the frames of a transaction that has ended. Writer thread only."""
     _drop(ref(wal))
 
 

@@ -1,1 +1,1 @@
-"""SQLite's write-ahead log as memory that can be captured, injected and rolled back."""
+"""An in-memory SQLite write-ahead log whose commits can be captured, injected and rolled back."""

@@ -1,7 +1,8 @@
-"""What one SQLite commit changes: page images and the database's new size.
+"""The changes of one SQLite commit: page images and the new size of the database.
 
-A leader takes them from its WAL (``capture``), the log carries them as bytes, followers put them
-into theirs without running SQL (``inject``). What Raft did not commit is taken back (``rollback``).
+The leader captures them from its WAL (``capture_commit``), and the Raft log carries them in encoded
+form. Followers append them to their own WAL without running SQL (``inject_frames``). Frames that
+Raft did not commit are removed (``roll_back_frames``).
 """
 
 from __future__ import annotations
@@ -25,31 +26,31 @@ from dqlite_py.vfs.wal import (
     WalIndex,
 )
 
-# Encoding ids: whole page images, compressed together; each page as what is new in it.
+# Encoding IDs: full page images compressed together, or each page as a delta to its previous image.
 FULL_IMAGES_LZ4: Final = 1
 DELTAS_LZ4: Final = 2
 
 # encoding id, reserved, log2(page size), page count after the commit, pages, bytes before lz4
 _HEADER = struct.Struct("<BxHIII")
-# The same up to the pages. Then for each page its number, what it sums up to, and how many bytes
-# follow, with a flag if they rest on the page's image before.
+# The same fields up to the page count. Each page then has its number, its checksum and its encoded
+# length, with a flag if it is a delta to the previous image.
 _DELTAS = struct.Struct("<BxHII")
 _DELTA = struct.Struct("<III")
 _ON_IMAGE_BEFORE: Final = 1 << 31
 
-THINNED_FRAMES: Final = 256  # new ones, from which on it pays to look for pages to give up
-_MOVED_FRAMES_MAX: Final = 1 << 14  # readers wait for some milliseconds
+THINNED_FRAMES: Final = 256  # new frames from which a scan for superseded pages pays off
+_MOVED_FRAMES_MAX: Final = 1 << 14  # moving this many blocks readers for a few milliseconds
 
 Before = Callable[[int], bytes]
-"""Returns a page's image as it was before a commit; empty if there was none, or nobody can tell."""
+"""A function that returns a page's image before a commit, or no bytes if it is unknown."""
 
 
 class FrameBatch(NamedTuple):
     """The effect of one commit on a database file.
 
-    ``page_count`` is the database's size in pages after the commit. ``pages`` holds
-    (page number from 1, image of exactly ``page_size`` bytes); no page occurs twice. A batch is
-    valid only on the database state that it was captured from.
+    ``page_count`` is the database size in pages after the commit. ``pages`` holds pairs of a page
+    number (from 1) and an image of exactly ``page_size`` bytes; no page occurs twice. A batch is
+    valid only on the database state from which it was captured.
     """
 
     page_size: int
@@ -58,10 +59,10 @@ class FrameBatch(NamedTuple):
 
 
 class LargeCommit(NamedTuple):
-    """The effect of a commit that is too large to be held at once: its pages are still in the WAL.
+    """A commit that is too large to hold in memory at once, so its pages stay in the WAL.
 
-    ``frames`` says where (from 0), as long as the WAL has ``forgotten`` as many before them.
-    Nothing may be taken back before they are read.
+    ``frames`` has their frame indexes (from 0) at the time when the WAL had dropped
+    ``dropped_frames`` frames. The commit must not be rolled back before its pages are read.
     """
 
     wal: VirtualWal
@@ -70,7 +71,7 @@ class LargeCommit(NamedTuple):
     forgotten: int
 
     def batch(self, start: int, end: int) -> FrameBatch:
-        """Return the pages from ``start`` up to ``end`` of those that changed. For the writer."""
+        """Return the changed pages [start, end) of this commit as a batch. Writer thread only."""
         wal = self.wal
         moved = wal.forgotten - self.forgotten
         places = [at - moved for at in self.frames[start:end]]
@@ -81,13 +82,12 @@ class LargeCommit(NamedTuple):
 def capture(
     wal: VirtualWal, first: int, max_frame: int, large: int = NO_LIMIT
 ) -> FrameBatch | LargeCommit:
-    """Return what the one commit in frames ``first`` (from 0) up to ``max_frame`` changed.
+    """Return the pages changed by the single commit in frames [first, max_frame), from 0.
 
-    One of more than ``large`` frames is a LargeCommit.
-
-    ``max_frame`` comes from the wal-index: frames behind it are leftovers of aborted transactions.
-    A page written twice (a transaction larger than the cache) keeps its last image. Raises
-    InvariantBroken unless the last frame, and no other, ends a commit.
+    A commit of more than ``max_batch_frames`` frames is returned as a LargeCommit. ``max_frame``
+    comes from the wal-index; later frames are left over from aborted transactions. If a page was
+    written twice, which happens when a transaction exceeds the page cache, its last image is used.
+    Raises InvariantBroken unless exactly the last frame is a commit frame.
     """
     sizes = wal.commit_sizes[first:max_frame]
     page_count = sizes.pop()
@@ -111,16 +111,19 @@ def inject(
     is_last: bool = True,
     is_committed: bool = True,
 ) -> int:
-    """Append ``batch`` to the WAL and show it to readers, as one commit.
+    """Append ``batch`` to the WAL, and make it visible to readers as one commit.
 
-    A commit may come in several batches: ``ahead`` frames of it are behind the end of the WAL
-    already, and all are shown with the last. Returns how many are there now. Memory takes the first
-    ``kept`` of a commit. If the disk has no space for the others, memory takes them too when Raft
-    has committed the batch; otherwise DiskFull is raised.
+    A commit may arrive in several batches. ``staged_frames`` of its frames are then already after
+    the visible end of the WAL, and all become visible with the batch that ``is_last``. Returns the
+    number of frames of the commit so far.
 
-    Readers with an open snapshot keep theirs. Holds WAL_WRITE_LOCK throughout: without it a reader
-    could find two unequal header copies and start a recovery. Raises InvariantBroken if a local
-    transaction holds that lock, and if the batch has another page size or no pages.
+    The first ``max_memory_frames`` frames of a commit stay in memory, and the rest go to the
+    overflow files. If the disk is full, they also stay in memory if Raft has committed the batch;
+    otherwise DiskFull is raised.
+
+    Readers with an open snapshot keep it. WAL_WRITE_LOCK is held throughout, because otherwise a
+    reader could see two different header copies and start a recovery. Raises InvariantBroken if a
+    local transaction holds that lock, or if the batch is empty or has another page size.
     """
     if batch.page_size != wal.page_size or not batch.pages or not batch.page_count:
         raise InvariantBroken(detail=f"batch of {len(batch.pages)} pages of {batch.page_size}")
@@ -149,11 +152,12 @@ def inject(
 
 
 def forget_saved(wal: VirtualWal, index: WalIndex, *, briefly: bool = True) -> bool:
-    """Take off the WAL what the database file has; return False if anybody needs it.
+    """Remove the checkpointed frames from the WAL. Return False if that is not possible now.
 
-    Those that came since move to the beginning. Readers wait for that, ``briefly``, or else for as
-    many frames as are given up: 0.1 s for a gigabyte. Nothing may be ahead of what the index shows.
-    Raises InvariantBroken if a local write transaction is open.
+    The remaining frames move to the start of the WAL while readers wait. With ``limit_pause``, only
+    as many are moved as take a few milliseconds. Otherwise as many may be moved as are removed,
+    which takes 0.1 s per gigabyte. The WAL must have no staged frames. Raises InvariantBroken if a
+    local write transaction is open.
     """
     if len(wal.images) - wal.saved > max(_MOVED_FRAMES_MAX, 0 if briefly else wal.saved):
         return False
@@ -167,7 +171,7 @@ def forget_saved(wal: VirtualWal, index: WalIndex, *, briefly: bool = True) -> b
             locked.append(lock)
         max_frame, page_count = index.end()
         wal.drop_from(max_frame)
-        # In this order, and before any reader is let in again: else it took one frame for another.
+        # Do both in this order and before readers resume, or a reader would get the wrong frame.
         wal.forget_saved()
         index.begin_anew(wal.numbers, page_count)
         return True
@@ -177,10 +181,10 @@ def forget_saved(wal: VirtualWal, index: WalIndex, *, briefly: bool = True) -> b
 
 
 def forget_superseded(wal: VirtualWal, index: WalIndex, first: int, end: int) -> None:
-    """Free pages that frames ``first`` (from 0) up to ``end`` have again later, unless one reads.
+    """Free the page images in frames [first, end) that a later frame in that range supersedes.
 
-    Whoever begins to read later sees all of these frames. The caller knows that they are committed,
-    and that no checkpoint copies up to a frame in between.
+    Nothing is freed while a read is running; later reads see all of these frames. The caller
+    ensures that the frames are committed, and that no checkpoint ends inside the range.
     """
     locked: list[tuple[int, int]] = []
     if end - wal.thinned < THINNED_FRAMES:
@@ -197,13 +201,14 @@ def forget_superseded(wal: VirtualWal, index: WalIndex, first: int, end: int) ->
 
 
 def rollback(wal: VirtualWal, index: WalIndex, max_frame: int, page_count: int) -> None:
-    """Make the first ``max_frame`` frames, and no more, the whole WAL.
+    """Truncate the WAL and the wal-index to the first ``max_frame`` frames.
 
-    ``page_count`` is the database's size in pages there. Every connection that runs SQL must have
-    been closed before and be opened anew afterwards: a schema cookie may come again with another
-    schema, which a prepared statement would not notice. Raises InvariantBroken if a reader or a
-    writer is still there, or if ``max_frame`` is ahead of what is committed in the index, or behind
-    what the database file has.
+    ``page_count`` is the database size in pages at that frame. Every connection that runs SQL must
+    be closed before this call and reopened afterwards: the same schema cookie may recur with a
+    different schema, which a prepared statement would not detect.
+
+    Raises InvariantBroken if a reader or writer is active, or if ``max_frame`` is beyond the
+    wal-index or before the checkpointed frames.
     """
     if not wal.saved <= max_frame <= index.max_frame:
         raise InvariantBroken(detail=f"rollback from {index.max_frame} up to {max_frame}")
@@ -217,9 +222,9 @@ def rollback(wal: VirtualWal, index: WalIndex, max_frame: int, page_count: int) 
 
 
 def encode(batch: FrameBatch, acceleration: int = 1) -> bytes:
-    """Return the byte form of ``batch``; the first byte is the encoding id.
+    """Encode ``batch`` as compressed full pages. The first byte is the encoding ID.
 
-    With more ``acceleration`` that is sooner done, and a little longer: see LZ4.
+    A higher LZ4 ``acceleration`` is faster and gives a slightly larger result.
     """
     count = len(batch.pages)
     numbers, images = zip(*batch.pages, strict=True)
@@ -234,7 +239,7 @@ def encode(batch: FrameBatch, acceleration: int = 1) -> bytes:
 
 
 def encode_deltas(batch: FrameBatch, before: Before) -> bytes:
-    """Return the byte form of ``batch`` for those who have the state that it was made from."""
+    """Encode ``batch`` as deltas, which only a member with the previous pages can decode."""
     compress = lz4.block.compress
     page_size, page_count, pages = batch
     parts = [_DELTAS.pack(DELTAS_LZ4, page_size.bit_length() - 1, page_count, len(pages))]
@@ -278,12 +283,12 @@ def _decode_deltas(data: bytes, before: Before) -> FrameBatch:
 
 
 def has_deltas(data: bytes) -> bool:
-    """Whether an encoded batch rests on the state before it."""
+    """Return whether an encoded batch uses deltas, so decoding it needs the previous pages."""
     return data[0] == DELTAS_LZ4
 
 
 def work_bytes(data: bytes) -> int:
-    """Return how many bytes of whole images, compressed, are as much work as this byte form."""
+    """Estimate the cost of decoding a batch, as the equivalent bytes of compressed full pages."""
     if data[0] != DELTAS_LZ4:
         return len(data)
     _, size_bits, _, count = _DELTAS.unpack_from(data)
@@ -301,12 +306,11 @@ def _nothing_before(_number: int) -> bytes:
 
 
 def decode(data: bytes, before: Before = _nothing_before) -> FrameBatch:
-    """Inverse of ``encode`` and ``encode_deltas``; the latter's needs the state ``before``.
+    """Decode the result of ``encode`` or ``encode_deltas``. Deltas need ``read_previous``.
 
-    A page is LOST where that is not the state which it was made from.
-
-    Raises InvariantBroken when the bytes are not a whole batch of a known encoding: they have
-    passed the log's CRC, so the program that wrote them disagrees with this one.
+    A page is LOST_PAGE if ``read_previous`` does not return the image that its delta is based on.
+    Raises InvariantBroken if the bytes are not a complete batch of a known encoding: they have
+    passed the log's CRC, so the program that wrote them is incompatible with this one.
     """
     if len(data) >= _DELTAS.size and data[0] == DELTAS_LZ4:
         try:

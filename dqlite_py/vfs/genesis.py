@@ -1,4 +1,4 @@
-"""The one page that every replica of a database starts from."""
+"""The header of a SQLite database file, and the empty database that every replica starts from."""
 
 from __future__ import annotations
 
@@ -11,18 +11,19 @@ PAGE_SIZES = tuple(512 << shift for shift in range(8))
 _MAGIC = b"SQLite format 3\0"
 _WAL_FORMAT = 2
 _LEAF_TABLE = 0x0D
-# Both mean incremental vacuum to SQLite, which takes any number but 0 for it. What was made before
-# connections could say whether foreign keys hold has the first one.
+# Values of the header's incremental vacuum field, which also stores the foreign key default. SQLite
+# treats any nonzero value as "on". Databases created before clients could choose have the first.
 _KEYS_HOLD, _KEYS_AS_ASKED = 1, 2
-# A constant instead of the running library's version, so that all members build equal bytes.
+# A constant instead of the running library's version, so that all members build the same bytes.
 _WRITER_VERSION = 3_050_000
 
 
 def genesis_image(page_size: int, *, keys_hold: bool = False) -> bytes:
-    """Return an empty database of one page, in WAL format, the same bytes on every machine.
+    """Return an empty one-page database in WAL format, with the same bytes on every machine.
 
-    ``page_size`` is in bytes, a power of two from 512 to 65536; otherwise raises StartRefused. With
-    ``keys_hold`` foreign keys are enforced unless a connection says otherwise.
+    ``page_size`` is in bytes and must be a power of two from 512 to 65536; otherwise StartRefused
+    is raised. With ``foreign_keys``, foreign keys are enforced unless a connection disables them.
+
     Source: SQLite database file format, sections 1.3 (header) and 1.6 (b-tree pages).
     """
     if page_size not in PAGE_SIZES:
@@ -36,8 +37,8 @@ def genesis_image(page_size: int, *, keys_hold: bool = False) -> bytes:
     schema_format, utf8 = 4, 1
     struct.pack_into(">I", page, 44, schema_format)
     struct.pack_into(">I", page, 56, utf8)
-    # Incremental vacuum: the largest root page, not 0, asks for the page map that lets a database
-    # become shorter in small steps.
+    # Incremental vacuum: a nonzero largest root page enables the pointer map, which lets a database
+    # shrink in small steps.
     largest_root_page = 1
     struct.pack_into(">I", page, 52, largest_root_page)
     struct.pack_into(">I", page, 64, _KEYS_HOLD if keys_hold else _KEYS_AS_ASKED)
@@ -48,7 +49,7 @@ def genesis_image(page_size: int, *, keys_hold: bool = False) -> bytes:
 
 
 def page_size_of(first_bytes: bytes) -> int | None:
-    """Return the page size in a database header, None when it is no WAL-format database.
+    """Return the page size in a database header, or None if it is not a WAL-format database.
 
     ``first_bytes`` are the first 100 bytes of the file.
     """
@@ -66,5 +67,5 @@ def page_count_of(first_bytes: bytes) -> int:
 
 
 def keys_hold(first_bytes: bytes) -> bool:
-    """Tell from the header whether foreign keys are enforced unless a connection says otherwise."""
+    """Return whether a database header says that foreign keys are enforced by default."""
     return int.from_bytes(first_bytes[64:68], "big") == _KEYS_HOLD

@@ -1,4 +1,4 @@
-"""A file for pages that memory should not hold: those of large transactions, until a checkpoint."""
+"""Temporary files that hold the WAL pages of large transactions until a checkpoint."""
 
 from __future__ import annotations
 
@@ -13,17 +13,16 @@ _UNSYNCED_BYTES_MAX = 2 << 20
 
 
 class Overflow:
-    """Page images by frame. Nothing outlives the process.
+    """On-disk storage for WAL page images that should not stay in memory. It is not durable.
 
-    They are in several files, so that the disk has the room of the first ones back while others are
-    still needed: under constant load some always are.
+    The pages are spread over several files, so that the space of the oldest can be freed while
+    newer pages are still needed, as they always are under constant load. The files are unlinked
+    while in use, so the operating system removes them after a crash.
 
-    All the same it is synced now and then: the log's own sync may have to wait for whatever the
-    system has not written yet, a second for a gigabyte.
+    They are nevertheless synced periodically, because the Raft log's fsync may have to wait for all
+    unwritten data, about a second per gigabyte.
 
-    The files have no names while they are in use, so the system removes them, whatever happens.
-
-    Each page has a checksum in memory. Without it a checkpoint would copy a page that was damaged
+    Each page has a checksum in memory. Without it, a checkpoint could copy a page that was damaged
     here, or lost by a failed sync, into the database file and give it a valid checksum.
     """
 
@@ -35,7 +34,7 @@ class Overflow:
         self._unsynced_bytes = 0
 
     def write(self, data: bytes, offset: int, page_size: int) -> None:
-        """Put whole pages at ``offset``. Raises OSError."""
+        """Write whole pages at ``offset``. Raises OSError."""
         while data:
             number, at = divmod(offset, PIECE_BYTES)
             here, data = data[: PIECE_BYTES - at], data[PIECE_BYTES - at :]
@@ -51,7 +50,7 @@ class Overflow:
                 file.fdatasync()
 
     def _begin(self, number: int, page_size: int) -> DiskFile:
-        if self._disk.exists(self._path):  # from between the next two lines
+        if self._disk.exists(self._path):  # left by a crash between the open and the unlink below
             self._disk.unlink(self._path)
         self._checksums[number] = array("I", [0]) * (PIECE_BYTES // page_size)
         file = self._disk.open(self._path, create=True)
@@ -64,7 +63,7 @@ class Overflow:
         return file
 
     def read(self, length: int, offset: int) -> bytes:
-        """Return one page that was written. Raises DiskFailed, also if the page is damaged."""
+        """Return one page that was written earlier. Raises DiskFailed, also if it is damaged."""
         number, at = divmod(offset, PIECE_BYTES)
         file, checksums = self._pieces.get(number), self._checksums.get(number)
         try:
@@ -78,11 +77,11 @@ class Overflow:
         return data
 
     def failure(self, error: OSError) -> DiskFailed:
-        """Return what an error of ``write`` means to whoever can not do without."""
+        """Return the DiskFailed or DiskFull error for an OSError on the overflow files."""
         return disk_failure(self._path, error)
 
     def clear(self, offset: int | None = None) -> None:
-        """Give the room back, or that of whole files before ``offset``."""
+        """Free all overflow files, or only those that end before ``offset``."""
         for number in list(self._pieces):
             if offset is None or number < offset // PIECE_BYTES:
                 self._pieces.pop(number).close()

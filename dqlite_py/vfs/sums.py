@@ -1,7 +1,7 @@
-"""A checksum for every page of a database file: SQLite's format has none.
+"""Checksums for the pages of a database file, which SQLite's format lacks.
 
-Without them a changed bit is data. They are kept beside the file, not in it, so pages are the same
-bytes on all members, whichever of them knows of checksums.
+Without them, a flipped bit would be read as valid data. The checksums are stored outside the
+database file, so pages are byte-identical on all members, including versions without checksums.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ import apsw
 
 from dqlite_py.crc32 import crc32
 
-UNKNOWN: Final = 0  # what no page sums up to
+UNKNOWN: Final = 0  # never the checksum of a page
 
 
 def page_sum(number: int, page: bytes | memoryview) -> int:
-    """Return the CRC-32 of a page, from 1; a page in another's place has another one."""
+    """Return the nonzero CRC-32 of a page, seeded with its number to detect misplaced pages."""
     return crc32(page, number) or 1
 
 
 class ImageSums:
-    """Sums up a database file as it passes, from its first byte on."""
+    """Computes the page checksums of a database file from a stream of its bytes."""
 
     def __init__(self, page_size: int) -> None:
         self.sums: array[int] = array("I")
         self._page_size = page_size
-        self._crc = self._length = 0  # of the page that has begun
+        self._crc = self._length = 0  # of the current, incomplete page
 
     def finish(self) -> array[int]:
         """Return all checksums, including one for an incomplete last page."""
         return self.sums + array("I", [self._crc or 1]) if self._length else self.sums
 
     def add(self, data: bytes) -> None:
-        """Take the next bytes, however many."""
+        """Process the next bytes of the file, which need not end at a page boundary."""
         view, at = memoryview(data), 0
         while at < len(view):
             piece = view[at : at + self._page_size - self._length]
@@ -48,7 +48,7 @@ class ImageSums:
 
 
 class DamagedPageError(apsw.CorruptError):
-    """A page of the file is not what was written there; ``number`` counts from 1."""
+    """A page of the database file does not match its checksum. ``number`` counts from 1."""
 
     extendedresult = apsw.SQLITE_CORRUPT
 
@@ -58,27 +58,28 @@ class DamagedPageError(apsw.CorruptError):
 
 
 class PageSums:
-    """What each page of one database file sums up to, for all of its connections.
+    """The checksum of each page of one database file, shared by all of its connections.
 
-    A checkpoint writes pages while others read, but never one that anybody reads from the file just
-    then, the first aside: SQLite sees to that. So this needs no lock. Whatever else changes sums
-    runs on the thread that checkpoints.
+    No lock is needed. A checkpoint writes pages while other threads read, but SQLite's locking
+    ensures that it never writes a page that is being read from the file, except the first. All
+    other changes to the checksums also happen on the checkpoint thread.
     """
 
     def __init__(self, page_size: int, known: array[int] | None = None) -> None:
-        """``known`` has the sum of each page from the first on, or ``UNKNOWN``."""
+        """``known`` has the checksum of each page from the first on, or UNKNOWN_CHECKSUM."""
         self._page_size = page_size
         self.sums: array[int] = array("I") if known is None else known
-        self._written = 0  # the page that is being written
-        self._unreliable: set[int] = set()  # forgotten pages that have not been written since
+        self._written = 0  # 0 if there is none
+        self._unreliable: set[int] = set()  # invalidated pages that have not been written since
         self._unsynced: list[int] = []  # pages written since the file was last synced
-        self.unsaved: set[int] = set()  # pages whose sums have changed since somebody stored them
+        self.unsaved: set[int] = set()  # pages whose checksums changed since they were last stored
 
     def guard(self, file: apsw.VFSFile) -> None:
-        """Check what is read through ``file``, and sum up what is written.
+        """Wrap the methods of ``file`` to verify the pages read and checksum the pages written.
 
-        SQLite reads the end of a long value past its cache, as much of a page as it needs. The
-        beginning of the first page, which it looks at before anything else, is not checked.
+        SQLite reads the end of a long value without its page cache, so a read may cover part of a
+        page. A partial read of the first page, which SQLite does first to get the header, is not
+        verified.
         """
         read, page_size = file.xRead, self._page_size
 
@@ -103,7 +104,10 @@ class PageSums:
             setattr(file, name, method)
 
     def _noting_changes(self, file: apsw.VFSFile) -> list[tuple[str, Callable[..., None]]]:
-        """Return the methods that change ``file``, by name; a failure forgets what is in doubt."""
+        """Return wrapped write, sync and truncate methods for ``file`` that update the checksums.
+
+        After a failed write or sync, the checksums of all unsynced pages are invalidated.
+        """
         write, sync, truncate = file.xWrite, file.xSync, file.xTruncate
         page_size = self._page_size
 
@@ -141,12 +145,14 @@ class PageSums:
         self._unsynced.clear()
 
     def _once_more(self, read: Callable[[int, int], bytes], number: int) -> bytes:
-        """Read a page that differed; raise DamagedPageError if it does again.
+        """Read a page again after a checksum mismatch. Raises DamagedPageError if it still differs.
 
-        Whoever opens a connection reads the first page before SQLite knows of a WAL, and then again
-        as that has it. So a checkpoint may be writing it: then any bytes will do.
+        A new connection reads the first page from the file before SQLite opens the WAL, and then
+        again through the WAL. A checkpoint may be writing the page at that moment, and then any
+        content is accepted.
         """
-        page_size, written = self._page_size, self._written  # before, for it may end meanwhile
+        # Sampled first: the write may end during the read.
+        page_size, written = self._page_size, self._written
         data = read(page_size, (number - 1) * page_size)
         if number not in (written, self._written):
             self.check(data, (number - 1) * page_size, page_size)
@@ -159,14 +165,15 @@ class PageSums:
         a truncated file lacks, which SQLite would read as zeros.
         """
         view, page_size, first = memoryview(data), self._page_size, offset // self._page_size
-        known = self.sums[first : first + length // page_size]  # others may cut them meanwhile
+        # A copy, because another thread may truncate them.
+        known = self.sums[first : first + length // page_size]
         for place, expected in enumerate(known):
             number, at = first + place + 1, place * page_size
             if expected not in (page_sum(number, view[at : at + page_size]), UNKNOWN):
                 raise DamagedPageError(number)
 
     def note(self, number: int, found: int) -> None:
-        """From now on page ``number`` has to sum up to ``found``."""
+        """Set the expected checksum of page ``number``."""
         sums = self.sums
         if number > len(sums):
             sums.frombytes(bytes((number - len(sums)) * sums.itemsize))
@@ -175,18 +182,20 @@ class PageSums:
         self.unsaved.add(number)
 
     def has(self, number: int) -> bool:
-        """Whether it is known what page ``number`` sums up to."""
+        """Return whether the checksum of page ``number`` is known."""
         return number <= len(self.sums) and self.sums[number - 1] != UNKNOWN
 
     def know(self, page_count: int) -> bool:
-        """Whether the sums of so many pages are known."""
+        """Return whether there are checksums for at least ``page_count`` pages, and none is
+        unknown.
+        """
         return len(self.sums) >= page_count and UNKNOWN not in self.sums
 
     def learn(self, first: int, data: bytes) -> None:
-        """Compute the missing checksums of the file's pages from ``first`` on.
+        """Compute the missing checksums for ``data``, the file's pages from ``first`` on.
 
-        Forgotten pages are skipped: after a failed sync their bytes may exist only in the page
-        cache, and the older bytes that return later would be reported as damage.
+        Invalidated pages are skipped. After a failed sync their bytes may exist only in the page
+        cache, and the older bytes that reappear later would be reported as damage.
         """
         view, page_size = memoryview(data), self._page_size
         for number, at in enumerate(range(0, len(data), page_size), first):
@@ -194,14 +203,15 @@ class PageSums:
                 self.note(number, page_sum(number, view[at : at + page_size]))
 
     def cut(self, page_count: int) -> None:
-        """The file ends behind so many pages, for now."""
+        """Drop the checksums beyond ``page_count`` pages, because the file is being truncated."""
         self.unsaved.update(range(page_count + 1, len(self.sums) + 1))
         del self.sums[page_count:]
 
     def forget(self, numbers: Iterable[int]) -> None:
-        """The file may hold any bytes for these pages, after a checkpoint that did not end.
+        """Mark the checksums of these pages as unknown, after an incomplete checkpoint.
 
-        They are in the WAL, so nobody reads them before the next one writes them again.
+        The file may have any bytes for them. They are in the WAL, so they are not read from the
+        file before the next checkpoint writes them again.
         """
         sums = self.sums
         for number in numbers:

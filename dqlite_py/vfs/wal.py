@@ -1,18 +1,17 @@
-"""The write-ahead log that SQLite believes to be a file: frames kept in memory.
+"""The virtual WAL: a write-ahead log in memory that SQLite uses like a file, and its wal-index.
 
-The durable copy of every frame is a Raft log entry, so nothing here is ever synced. Only what a
-large transaction has beyond its share of memory is in a file (`overflow`).
-Frame ``i`` (from 0) sits at offset ``32 + i * (page size + 24)``: a 24-byte header, then the page.
+The durable copy of every frame is a Raft log entry, so the WAL is never synced. Only the frames of
+a large transaction that exceed its share of memory go to disk (see ``overflow``). Frame ``i`` (from
+0) is at offset ``32 + i * (page size + 24)``, and consists of a 24-byte header and the page.
 Source: SQLite WAL format, sections 1.1 to 1.3.
 
-``NodeVFS`` gives it to SQLite. Everything else is SQLite's own ``unix-excl``, which keeps the
-wal-index in this process's heap and holds an fcntl lock on the database file, so no other process
-can open it while the server runs.
+``VirtualWalVFS`` gives this WAL to SQLite, and delegates everything else to SQLite's ``unix-excl``
+VFS. That VFS keeps the wal-index in this process's heap and holds an fcntl lock on the database
+file, so no other process can open it while the server runs.
 
-The wal-index is SQLite's table of which frame holds which page, in 32 KiB regions that all
-connections of a database share. ``WalIndex`` reads and writes those regions, and takes the locks in
-them, through the very functions that SQLite uses (``sqlite3_io_methods`` version 2). Source: SQLite
-WAL-mode file format, section 2.
+The wal-index is SQLite's map from pages to frames, in 32 KiB regions that all connections of a
+database share. ``WalIndex`` accesses those regions and their locks through the same functions as
+SQLite (``sqlite3_io_methods`` version 2). Source: SQLite WAL-mode file format, section 2.
 """
 
 from __future__ import annotations
@@ -38,24 +37,25 @@ WAL_HEADER_BYTES = 32
 FRAME_HEADER_BYTES = 24
 NO_LIMIT = 1 << 62
 CHECKED_FRAMES: Final = 64
-LOST: Final = b""  # in place of a page that nobody here could make from the one before
+LOST: Final = b""  # stands for a page that was pruned or could not be rebuilt from its delta
 _MAP_ATTEMPTS = 100  # another thread can set the heap limit again between two of them
-TEMPORARY_BYTES_MAX = 4 << 30  # of a file in which a statement sorts
-FREED_BYTES_MAX = 8 << 20  # of a temporary file, at once
-_LOOKED_AT_ONCE: Final = 8192  # frames
+TEMPORARY_BYTES_MAX = 4 << 30  # of one sort file
+FREED_BYTES_MAX = 8 << 20  # for freeing a temporary file
+_LOOKED_AT_ONCE: Final = 8192
 _serial = itertools.count(1)
 _TWO_WORDS = struct.Struct(">II")
 _FRAME_HEADER = struct.Struct(">6I")
 _MAGIC_LITTLE_ENDIAN_SUMS = 0x377F0682
 _WAL_FORMAT_VERSION = 3_007_000
-_SALTS = (0x64716C70, 0x79000001)  # any constant: the frames offered to a recovery all carry it
+# Any constant works, as long as all frames in a recovery carry it.
+_SALTS = (0x64716C70, 0x79000001)
 
 REGION_BYTES = 32768
 FIRST_REGION_FRAMES = 4062
 REGION_FRAMES = 4096
 WRITE_LOCK = 0
 CHECKPOINT_LOCK = 1
-FILE_READ_LOCK = 3  # WAL_READ_LOCK(0): readers who began when the WAL was empty
+FILE_READ_LOCK = 3  # WAL_READ_LOCK(0): held by readers that began when the WAL was empty
 FIRST_READ_LOCK = 4
 READ_LOCKS = 4
 MARK_UNUSED = 0xFFFFFFFF
@@ -81,7 +81,7 @@ _LockCall = ctypes.PYFUNCTYPE(_I, _P, _I, _I, _I)
 _BarrierCall = ctypes.PYFUNCTYPE(None, _P)
 _UnmapCall = ctypes.PYFUNCTYPE(_I, _P, _I)
 _PACK_HEADER = struct.Struct(f"={_HEADER_WORDS}I").pack
-# These give the GIL up, for they wait for a disk.
+# These release the GIL, because they wait for the disk.
 _WriteCall = ctypes.CFUNCTYPE(_I, _P, ctypes.c_char_p, _I, ctypes.c_int64)
 _SyncCall = ctypes.CFUNCTYPE(_I, _P, _I)
 _ZERO_HASH = memoryview(bytes(2 * _HASH_SLOTS)).cast("H")
@@ -89,41 +89,42 @@ _ZERO_NUMBERS = memoryview(bytes(4 * REGION_FRAMES)).cast("I")
 
 
 class VirtualWal:
-    """One database's WAL, shared as the file object of all its connections.
+    """The in-memory WAL of one database, which all of its connections share as a file object.
 
-    Writes come from whoever holds WAL_WRITE_LOCK; reads from any thread, and only of frames that
-    the wal-index shows. SQLite overwrites frames (a spilled page written again, a savepoint or a
-    transaction rolled back), so the number of frames held says nothing about what is committed:
-    only the wal-index does.
+    Only the holder of WAL_WRITE_LOCK writes. Any thread may read, but only frames that are visible
+    in the wal-index. SQLite overwrites frames when it spills a page again or rolls back a savepoint
+    or transaction. So only the wal-index, not the number of frames, shows what is committed.
     """
 
     def __init__(self, page_size: int, overflow: Overflow | None = None) -> None:
         self.page_size = page_size
         self.frame_bytes = page_size + FRAME_HEADER_BYTES
         self.numbers: list[int] = []
-        self.commit_sizes: list[int] = []  # database size in pages, 0 unless the frame commits
-        self.images: list[bytes | None] = []  # None: it is in the overflow
+        self.commit_sizes: list[int] = []  # database size in pages for a commit frame, otherwise 0
+        self.images: list[bytes | None] = []  # None if the page is in the overflow files
         self.generation = 1
-        self.saved = 0  # how many of the first frames the database file has, durably
-        self.forgotten = 0  # how many of this generation were before those held
+        self.saved = 0  # leading frames that are durably in the database file
+        self.forgotten = 0  # earlier frames of this generation that were removed
         self.frame_limit = NO_LIMIT
-        self.memory_limit = NO_LIMIT  # frames from here on go into the overflow
+        self.memory_limit = NO_LIMIT  # frames from this index on go to the overflow files
         self.limit_hit = False
-        # Called with a frame that commits, and with every CHECKED_FRAMES-th; may raise FullError.
+        # Called for each commit frame and every BUDGET_CHECK_INTERVAL_FRAMES frames; may raise
+        # FullError.
         self.check_frame: Callable[[int], None] | None = None
-        self.overflowing = 0  # how many frames are there
-        self.recoveries = 0  # times SQLite rebuilt the wal-index from the frames: expected never
+        self.overflowing = 0  # frames whose pages are in the overflow files
+        self.recoveries = 0  # how often SQLite rebuilt the wal-index from the frames; should stay 0
         self._recovery_headers: list[bytes] | None = None
         self._overflow = overflow
-        self._overflow_start = 0  # where in it frame 0 would be, in pages
-        self._newest: dict[int, int] = {}  # the last frame of each page among the first ones
+        self._overflow_start = 0  # the offset of frame 0 in the overflow, in pages
+        # The last frame of each page among the first ``_newest_end``.
+        self._newest: dict[int, int] = {}
         self._newest_end = 0
-        self.superseded = 0  # frames whose pages were given up, for later ones have them
-        self.thinned = 0  # up to which frame that was looked at
-        self._kept: dict[int, int] = {}  # the last frame of each page up to there
+        self.superseded = 0  # frames whose pages were freed because later frames replace them
+        self.thinned = 0  # frames before this index were scanned for superseded pages
+        self._kept: dict[int, int] = {}  # the last frame of each page before ``pruned_up_to``
 
     def drop_from(self, frames: int) -> None:
-        """Forget all frames after the first ``frames``; the caller holds WAL_WRITE_LOCK."""
+        """Remove all frames after the first ``frames``. The caller holds WAL_WRITE_LOCK."""
         if self._newest_end > frames:
             self._newest, self._newest_end = {}, 0
         if len(self.numbers) > frames:
@@ -136,9 +137,9 @@ class VirtualWal:
         self._recovery_headers = None
 
     def forget_saved(self) -> None:
-        """Take off the frames that the database file has; the others move to the beginning.
+        """Remove the checkpointed frames, and move the remaining ones to the start of the WAL.
 
-        No reader may be on any frame, and the caller holds all locks of the wal-index.
+        No reader may be using any frame, and the caller holds all locks of the wal-index.
         """
         saved = self.saved
         if saved == len(self.images):
@@ -158,9 +159,9 @@ class VirtualWal:
             self._overflow.clear(self._overflow_start * self.page_size)
 
     def forget_superseded(self, first: int, end: int) -> None:
-        """Give up pages of frames ``first`` (from 0) up to ``end`` that one behind has again there.
+        """Free the page images in frames [first, end) that a later frame in that range supersedes.
 
-        The caller sees to it that nobody reads at a frame in between, now or ever.
+        The caller ensures that no current or future read has a snapshot inside the range.
         """
         images, kept = self.images, self._kept
         for at in range(self.thinned, end):
@@ -185,9 +186,9 @@ class VirtualWal:
             self._overflow_start = 0
 
     def newest(self, end: int) -> dict[int, int]:
-        """Return where each page is that the first ``end`` frames have, which are committed.
+        """Return the last frame of each page among the first ``end`` frames, which are committed.
 
-        For whoever writes.
+        Only the writer thread may call this.
         """
         if self._newest_end != end:
             if self._newest_end > end:
@@ -197,19 +198,19 @@ class VirtualWal:
         return self._newest
 
     def newest_between(self, start: int, end: int) -> list[int]:
-        """Return where each page is last in frames ``start`` (from 0) up to ``end``."""
+        """Return the index of the last frame of each page in frames [start, end), from 0."""
         found: dict[int, int] = {}
         self._find_newest(found, start, end)
         return list(found.values())
 
     def _find_newest(self, found: dict[int, int], start: int, end: int) -> None:
-        """In steps, for nothing else of Python's runs during one."""
+        """Add frames [start, end) to ``latest``, in chunks because each update holds the GIL."""
         for at in range(start, end, _LOOKED_AT_ONCE):
             places = range(at, min(at + _LOOKED_AT_ONCE, end))
             found.update(zip(self.numbers[places.start : places.stop], places, strict=True))
 
     def image(self, frame: int) -> bytes:
-        """Return the page in frame ``frame`` (from 0). Raises DiskFailed, DamagedPageError."""
+        """Return the page image in ``frame`` (from 0). Raises DiskFailed or DamagedPageError."""
         return self.images[frame] or self._overflowed(frame)
 
     def _overflowed(self, frame: int) -> bytes:
@@ -220,9 +221,9 @@ class VirtualWal:
         return self._overflow.read(self.page_size, (self._overflow_start + frame) * self.page_size)
 
     def add(self, numbers: Sequence[int], images: Sequence[bytes], kept: int) -> None:
-        """Append frames that commit nothing, of which memory takes the first ``kept``.
+        """Append frames without a commit mark; the first ``max_memory_frames`` stay in memory.
 
-        Raises DiskFailed, or DiskFull with nothing added.
+        Raises DiskFailed, or DiskFull without appending anything.
         """
         rest = images[kept:] if self._overflow is not None else ()
         if self._overflow is not None and rest:
@@ -242,7 +243,7 @@ class VirtualWal:
         self.overflowing += len(rest) - rest.count(LOST)
 
     def restart(self) -> None:
-        """Forget all frames and begin a new generation; no reader may be on any frame."""
+        """Remove all frames and start a new generation. No reader may be using any frame."""
         self.drop_from(0)
         self.generation += 1
         self.saved = self.forgotten = self._overflow_start = 0
@@ -258,7 +259,7 @@ class VirtualWal:
         return self._read_rarely(amount, offset, frame, rest)
 
     def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
-        """Take a WAL header, a frame header or a page image; FullError above ``frame_limit``."""
+        """Store a WAL header, frame header or page. Raises FullError above ``frame_limit``."""
         frame, rest = divmod(offset - WAL_HEADER_BYTES, self.frame_bytes)
         length = len(data)
         if frame >= len(self.images):
@@ -287,7 +288,7 @@ class VirtualWal:
         self._recovery_headers = None
 
     def _put_aside(self, frame: int, data: bytes) -> None:
-        """Write a page into the overflow; a disk without room ends the transaction, no more."""
+        """Write a page to the overflow files. A full disk fails only the transaction."""
         assert self._overflow is not None
         offset = (self._overflow_start + frame) * self.page_size
         try:
@@ -304,7 +305,7 @@ class VirtualWal:
             self.overflowing += 1
 
     def xTruncate(self, size: int) -> None:  # noqa: N802
-        """Cut the WAL to ``size`` bytes, a whole number of frames."""
+        """Truncate the WAL to ``size`` bytes, which must be at a frame boundary."""
         frames, rest = divmod(max(0, size - WAL_HEADER_BYTES), self.frame_bytes)
         if rest:
             raise InvariantBroken(detail=f"WAL truncated to {size} bytes, inside a frame")
@@ -315,7 +316,7 @@ class VirtualWal:
         return WAL_HEADER_BYTES + len(self.images) * self.frame_bytes if self.images else 0
 
     def xSync(self, flags: int) -> None:  # noqa: N802
-        """Do nothing: durability is the Raft log's."""
+        """Do nothing: the Raft log provides durability."""
 
     def xClose(self) -> None:  # noqa: N802
         """Keep the frames: they belong to the database, not to one connection."""
@@ -331,7 +332,7 @@ class VirtualWal:
         return False
 
     def xFileControl(self, op: int, ptr: int) -> bool:  # noqa: ARG002, N802
-        """Return False: no file control is understood."""
+        """Return False: no file control is supported."""
         return False
 
     def xSectorSize(self) -> int:  # noqa: N802
@@ -339,17 +340,21 @@ class VirtualWal:
         return 512
 
     def xDeviceCharacteristics(self) -> int:  # noqa: N802
-        """Return that a write never damages neighbouring bytes."""
+        """Return the flag that guarantees that a write never damages neighboring bytes."""
         return apsw.SQLITE_IOCAP_POWERSAFE_OVERWRITE
 
     def _header_written(self, data: bytes) -> None:
         stored = int.from_bytes(data[8:12], "big")
         if (65536 if stored == 1 else stored) != self.page_size:
             raise InvariantBroken(detail=f"WAL header of page size {stored}")
-        self.drop_from(0)  # what a savepoint of this transaction has left, if anything
+        self.drop_from(0)  # remove any frames that a savepoint of this transaction left
 
     def _read_rarely(self, amount: int, offset: int, frame: int, rest: int) -> bytes:
-        """Serve walRewriteChecksums (any checksum will do) and a recovery (needs all of them)."""
+        """Serve a read that includes a header or checksum, which is rare.
+
+        SQLite does this in walRewriteChecksums, where any checksum works, and in a recovery, which
+        needs valid ones.
+        """
         if offset == 0 and amount == WAL_HEADER_BYTES:
             return self._begin_recovery()
         if rest == 0 and amount == self.frame_bytes:
@@ -364,7 +369,7 @@ class VirtualWal:
         raise InvariantBroken(detail=f"WAL read of {amount} bytes at {offset}")
 
     def _summed(self, frame: int) -> bytes:
-        """Return a frame's page for a recovery, which only sums it up; zeros if it is not here."""
+        """Return a frame's page for a recovery, which only checksums it; zeros if it is lost."""
         return bytes(self.page_size) if self.images[frame] == LOST else self.image(frame)
 
     def _begin_recovery(self) -> bytes:
@@ -386,11 +391,12 @@ class VirtualWal:
 
 
 class MainFile(apsw.VFSFile):
-    """The main database file on the real file system, with room for ``PageSums.guard``.
+    """The main database file on the real file system, with writes and syncs that release the GIL.
 
-    apsw keeps the GIL while the system works, so all threads of the server would wait for a sync,
-    and for a write while the system holds those up that make too much to be written back. Therefore
-    both go past it, through a connection of SQLite's own that does nothing else.
+    apsw holds the GIL during file operations. All threads of the server would therefore wait for a
+    sync, or for a write that the kernel throttles. Both bypass apsw and call SQLite's own file
+    methods, through a connection that does nothing else. ``PageChecksums.attach_to_file`` can
+    replace the methods of an instance.
     """
 
     def __init__(self, path: str, name: Any, flags: list[int]) -> None:
@@ -400,7 +406,7 @@ class MainFile(apsw.VFSFile):
         self._of_direct: tuple[int, Any, Any] = (0, None, None)  # file, write, sync
 
     def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
-        """Write ``data`` at ``offset``. Raises apsw.IOError, or FullError if there is no room."""
+        """Write ``data`` at ``offset``. Raises apsw.IOError, or FullError if the disk is full."""
         file, write, _ = self._past_apsw()
         result = write(file, data, len(data), offset)
         if result != apsw.SQLITE_OK:
@@ -414,7 +420,10 @@ class MainFile(apsw.VFSFile):
             raise self._failure("synced", result)
 
     def _failure(self, action: str, result: int) -> apsw.Error:
-        """SQLite reports a used-up quota, and a sync that lacks space, as I/O errors."""
+        """Return the error for a failed call, using errno to recognize a full disk.
+
+        SQLite reports an exceeded quota, and a sync that lacks space, as plain I/O errors.
+        """
         assert self._direct is not None
         code = ctypes.c_int()
         self._direct.file_control("main", apsw.SQLITE_FCNTL_LAST_ERRNO, ctypes.addressof(code))
@@ -432,7 +441,7 @@ class MainFile(apsw.VFSFile):
         return self._of_direct
 
     def xClose(self) -> None:  # noqa: N802
-        """Close it, and the connection."""
+        """Close the file and the connection that writes to it."""
         direct, self._direct = self._direct, None
         if direct is not None:
             direct.close()
@@ -457,11 +466,11 @@ def file_of(connection: apsw.Connection) -> tuple[int, Any]:
 
 
 class NodeVFS(apsw.VFS):
-    """Gives every connection of one database the same virtual WAL and the same checksums.
+    """The SQLite VFS that gives all connections of a database one virtual WAL and checksum table.
 
-    ``open_main_file`` opens the main database file; a simulator substitutes its own. Its result
-    must be of a class derived from ``apsw.VFSFile`` over ``unix-excl``, whose locks and shared
-    memory are needed.
+    ``open_main_file`` opens the main database file, and the simulator substitutes its own. It must
+    return a subclass of ``apsw.VFSFile`` over ``unix-excl``, whose locks and shared memory are
+    needed.
     """
 
     def __init__(self, wal: VirtualWal, open_main_file: MainFileOpener, sums: PageSums) -> None:
@@ -473,7 +482,7 @@ class NodeVFS(apsw.VFS):
         self._sums = sums
 
     def xOpen(self, name: Any, flags: list[int]) -> Any:  # noqa: N802
-        """Open a file: the virtual WAL, the main file, or what SQLite needs besides."""
+        """Open the virtual WAL, the main database file or a temporary file."""
         if flags[0] & apsw.SQLITE_OPEN_WAL:
             flags[1] = flags[0]
             return self._wal
@@ -484,11 +493,11 @@ class NodeVFS(apsw.VFS):
         return TemporaryFile(BASE_VFS, name, flags)
 
     def xFullPathname(self, name: str) -> str:  # noqa: N802
-        """Return where ``name`` leads; SQLite's own answer behind a symlink is an error to apsw."""
+        """Return the real path of ``name``; apsw treats SQLite's symlink result as an error."""
         return os.path.realpath(name)
 
     def xAccess(self, pathname: str, flags: int) -> bool:  # noqa: N802
-        """Tell whether a file exists; a WAL file never does."""
+        """Return whether a file exists. A WAL file never does."""
         return not pathname.endswith("-wal") and super().xAccess(pathname, flags)
 
     def xDelete(self, filename: str, syncdir: bool) -> None:  # noqa: N802
@@ -497,9 +506,9 @@ class NodeVFS(apsw.VFS):
             super().xDelete(filename, syncdir)
 
     def refuse_foreign_files(self, path: str) -> None:
-        """Raise CorruptFile if another program left a WAL, its index or a journal beside ``path``.
+        """Raise CorruptFile if another program left a WAL, wal-index or journal next to ``path``.
 
-        A WAL may hold commits that are not in the Raft log, so it is never removed silently.
+        A WAL may have commits that are not in the Raft log, so it is never removed silently.
         """
         for suffix in ("-wal", "-shm", "-journal"):
             if super().xAccess(path + suffix, apsw.SQLITE_ACCESS_EXISTS):
@@ -509,22 +518,22 @@ class NodeVFS(apsw.VFS):
 
 
 class NoRoom(apsw.FullError):
-    """SQLite's error, with the code that it has when SQLite raises it."""
+    """SQLITE_FULL for a temporary file that exceeds its size limit."""
 
     extendedresult = apsw.SQLITE_FULL
 
 
 class TemporaryFile(apsw.VFSFile):
-    """What a statement sorts that memory does not hold; it must not fill the member's disk."""
+    """A temporary file for large sorts, with a size limit so that it cannot fill the disk."""
 
     def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
-        """Write, or let the statement fail with SQLITE_FULL."""
+        """Write ``data``, or fail the statement with SQLITE_FULL at the size limit."""
         if offset + len(data) > TEMPORARY_BYTES_MAX:
             raise NoRoom("the statement needs too much room on the disk for sorting")
         super().xWrite(data, offset)
 
     def xClose(self) -> None:  # noqa: N802
-        """Give the room back in steps: apsw keeps the GIL, and others want it in between."""
+        """Truncate the file in steps and close it, because apsw holds the GIL during each step."""
         size = self.xFileSize()
         while size > FREED_BYTES_MAX:
             size -= FREED_BYTES_MAX
@@ -543,17 +552,17 @@ def _checksum(data: bytes, start: tuple[int, int]) -> tuple[int, int]:
 
 
 class WalIndex:
-    """One database's wal-index, reached through a connection that stays open all its life.
+    """Direct access to one database's wal-index, through a connection that stays open throughout.
 
-    The connection must already hold SQLITE_LOCK_SHARED on the database file: unix-excl decides at
-    the first mapping whether the index lives in the heap, and does so only then.
+    The connection must already hold SQLITE_LOCK_SHARED on the database file. Only then does
+    unix-excl put the index in the heap, which it decides when the index is first mapped.
 
-    SQLite's count of frames that are in the database file (nBackfill) stays 0 all the time. So its
-    readers look for every page in the WAL before the file, and its writer never begins the WAL anew
-    by itself. ``VirtualWal.saved`` says what is in the file.
+    SQLite's count of checkpointed frames (nBackfill) always stays 0. Its readers therefore look for
+    every page in the WAL first, and its writer never restarts the WAL itself.
+    ``VirtualWal.checkpointed_frames`` has the real count.
 
-    All methods but ``max_frame``, ``end``, ``lock_file`` and those for locks are for the thread
-    that writes to this database.
+    Only the writer thread may call the methods, except for ``max_frame``, ``frame_and_page_count``
+    and the lock methods.
     """
 
     def __init__(self, connection: apsw.Connection, page_size: int) -> None:
@@ -570,7 +579,7 @@ class WalIndex:
         self._words = self._map_region()
 
     def unmap(self) -> None:
-        """Give the regions back; from now on no lock can be had, and nothing else may be called."""
+        """Unmap the regions. Afterwards every lock attempt fails, and no other call is allowed."""
         self._shm_lock = _LockCall(_locked_for_good)
         self._numbers.clear()
         self._hashes.clear()
@@ -580,12 +589,12 @@ class WalIndex:
     # --- reading --------------------------------------------------------------------------------
     @property
     def max_frame(self) -> int:
-        """The number of committed frames that readers see; callable from any thread."""
+        """The number of frames that are visible to readers. Thread-safe."""
         return self._words[_MAX_FRAME]
 
     @property
     def page_count(self) -> int:
-        """The database's size in pages, 0 when only the file's size tells."""
+        """The database size in pages, or 0 if the file size determines it."""
         return self._words[_PAGE_COUNT]
 
     def end(self) -> tuple[int, int]:
@@ -595,7 +604,7 @@ class WalIndex:
 
     # --- locks ----------------------------------------------------------------------------------
     def try_lock(self, slot: int, count: int = 1) -> bool:
-        """Take ``count`` locks from ``slot`` exclusively; return False if one is held."""
+        """Take ``count`` exclusive locks from ``slot`` on. Return False if one is held."""
         result = self._shm_lock(self._file, slot, count, _LOCK | _EXCLUSIVE)
         if result == apsw.SQLITE_OK:
             return True
@@ -610,11 +619,12 @@ class WalIndex:
             raise InvariantBroken(detail=f"wal-index unlock {slot}: SQLite error {result}")
 
     def lock_file(self, max_frame: int) -> bool:
-        """Keep all readers out of the database file, but for pages without a frame up to there.
+        """Take the locks for checkpointing the first ``max_frame`` frames; return whether it
+        worked.
 
-        Like SQLite's checkpoint: whoever began before those ``max_frame`` frames were committed
-        would find newer pages in the file. Returns False if somebody did, and still reads. Else
-        FILE_READ_LOCK is held. The caller holds CHECKPOINT_LOCK.
+        As in SQLite's own checkpoint, a read that began before those frames were committed would
+        see pages that are too new in the file, so this fails if one is still running. On success
+        the caller holds FILE_READ_LOCK. The caller must already hold CHECKPOINT_LOCK.
         """
         words = self._words
         for number in range(READ_LOCKS):
@@ -627,9 +637,9 @@ class WalIndex:
 
     # --- writing; the caller holds WRITE_LOCK -----------------------------------------------------
     def initialise(self, page_count: int) -> None:
-        """Describe an empty WAL in regions that are still zero, before any SQL has run.
+        """Initialize a new wal-index for an empty WAL, before any SQL has run.
 
-        With a ``page_count`` of 0 SQLite takes the file's length for the database's.
+        If ``page_count`` is 0, SQLite derives the database size from the file size.
         """
         if self._words[_FORMAT] & 0xFF:
             raise InvariantBroken(detail="the wal-index was initialised before replay")
@@ -640,7 +650,7 @@ class WalIndex:
         self.publish(0, page_count)
 
     def append(self, first_frame: int, numbers: Sequence[int]) -> None:
-        """Enter frames ``first_frame`` (from 1) on, which hold pages ``numbers``.
+        """Add the frames from ``first_frame`` (from 1) on, which hold the pages ``numbers``.
 
         Readers do not see them until ``publish``.
         """
@@ -665,10 +675,10 @@ class WalIndex:
             frame += take
 
     def publish(self, max_frame: int, page_count: int) -> None:
-        """Show readers ``max_frame`` frames and a database of ``page_count`` pages.
+        """Make ``max_frame`` frames and a database of ``page_count`` pages visible to readers.
 
-        The change counter grows by one each time and is never reset, so that no two headers of
-        this database are ever equal and a page cache can not survive by accident.
+        The change counter is incremented each time and never reset. No two headers of this database
+        are therefore equal, and a stale page cache is always detected.
         """
         words = self._words
         change = (words[_CHANGE] + 1) & _MASK
@@ -695,9 +705,11 @@ class WalIndex:
         words[0:_HEADER_WORDS] = header
 
     def begin_anew(self, numbers: Sequence[int], page_count: int) -> None:
-        """Describe a WAL that has only these frames; the caller holds all READ_LOCKS.
+        """Rebuild the index for a WAL with only the pages ``numbers``.
 
-        Like SQLite's writer when it restarts a WAL: new salts and no read marks.
+        The caller holds all read locks.
+
+        As when SQLite restarts a WAL, the salts change and the read marks are cleared.
         """
         words = self._words
         words[_SALT] = (words[_SALT] + 1) & _MASK
@@ -709,7 +721,7 @@ class WalIndex:
         self.publish(len(numbers), page_count)
 
     def rewind(self, max_frame: int, page_count: int) -> None:
-        """Take back all frames after ``max_frame``; no reader may be open."""
+        """Remove all frames after ``max_frame`` from the index. No read may be running."""
         words = self._words
         if not self.try_lock(FIRST_READ_LOCK, READ_LOCKS):
             raise InvariantBroken(detail="rollback of the WAL under an open reader")
@@ -724,7 +736,7 @@ class WalIndex:
             self.unlock(FIRST_READ_LOCK, READ_LOCKS)
 
     def _cleanup(self, region: int, keep: int) -> None:
-        """Remove entries behind the first ``keep`` of a region: leftovers of aborted commits."""
+        """Remove a region's entries after the first ``keep``, which aborted commits left."""
         pages, slots = self._region(region)
         for slot in range(_HASH_SLOTS):
             if slots[slot] > keep:
@@ -732,7 +744,7 @@ class WalIndex:
         pages[keep:] = _ZERO_NUMBERS[: len(pages) - keep]
 
     def _region(self, region: int) -> tuple[memoryview, memoryview]:
-        """Return page numbers and hash slots of a region, which SQLite may have made by itself."""
+        """Return the page numbers and hash slots of a region, mapping it first if necessary."""
         while region >= len(self._numbers):
             self._map_region()
         return self._numbers[region], self._hashes[region]
@@ -760,7 +772,7 @@ def _locked_for_good(_file: int, _slot: int, _count: int, _flags: int) -> int:
 
 
 def _locate(frame: int) -> tuple[int, int, int]:
-    """Return (region, position from 0 in it, frames it can hold) of ``frame`` (from 1)."""
+    """Return the region of ``frame`` (from 1), its position there (from 0) and the capacity."""
     if frame <= FIRST_REGION_FRAMES:
         return 0, frame - 1, FIRST_REGION_FRAMES
     region, position = divmod(frame - FIRST_REGION_FRAMES - 1, REGION_FRAMES)
