@@ -22,7 +22,6 @@ from dqlite_py.seams import Clock
 from dqlite_py.sqlite.batch import BatchRunner, Budget, Job
 from dqlite_py.sqlite.checkpoint import CheckpointResult, copy_frames
 from dqlite_py.sqlite.connections import open_bare, translate, translate_at_open
-from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.sqlite.open_connections import OpenConnections, Opening
 from dqlite_py.sqlite.positions import Hold, Holds, Position
 from dqlite_py.sqlite.readers import Stop
@@ -203,7 +202,7 @@ class Database:
 
     @property
     def dormant(self) -> bool:
-        """Whether the connections are closed until ``ensure_connections`` is called. Thread-safe."""
+        """Whether the connections are closed until ``ensure_connections`` runs. Thread-safe."""
         return self._dormant
 
     def wake(self) -> None:
@@ -659,7 +658,7 @@ class Database:
         return SUPERVISOR.retrying(partial(self._sql().readers.read, query, first_step, stop))
 
     def read_statement(self, query: Callable[[apsw.Connection], T]) -> T:
-        """Like ``read``, for a single statement whose snapshot position the caller does not need."""
+        """Run a ``query`` of one statement like ``read``, but without an explicit transaction."""
         return SUPERVISOR.retrying(partial(self._sql().readers.read, query, None))
 
     def read_now(
@@ -700,10 +699,6 @@ class Database:
         """The number of running reads, excluding those on the event loop thread."""
         opened = self._opened
         return 0 if opened is None else opened.readers.in_use
-
-    def integrity_check(self) -> list[str]:
-        """Return what SQLite's integrity check finds wrong, empty when all is well; a ``read``."""
-        return self.read(database_problems)
 
     def _sql(self) -> OpenConnections:
         opened = self._opened
@@ -752,7 +747,7 @@ class Database:
         return CheckpointResult(complete, end.max_frame)
 
     def _in_file(self, number: int) -> bytes:
-        """Read a page from the file; LOST_PAGE if the file is too short. Raises DamagedPageError."""
+        """Read a page from the file, or LOST_PAGE beyond its end. Raises DamagedPageError."""
         page_size = self.page_size
         try:
             image: bytes = self._file.xRead(page_size, (number - 1) * page_size)
