@@ -58,7 +58,7 @@ class AppendBatch(NamedTuple):
 class WriteResult(NamedTuple):
     """The result of a log write. Pass the results to ``RaftStorage.publish`` in write order.
 
-    ``new_segment`` is true if the write started a segment. If nothing had to be written,
+    ``started_segment`` is true if the write started a segment. If nothing had to be written,
     ``written_bytes`` is 0 and ``synced`` is false.
     """
 

@@ -275,7 +275,7 @@ class RaftStorage:
 
     # --- event loop: publishing the worker's results ----------------------------------------------
     def publish(self, result: WriteResult) -> None:
-        """Make written entries readable. Call it before reporting them as stable to the Raft core."""
+        """Make written entries readable. Call it before reporting them as stable to the core."""
         if result.new_segment:
             self._readers[result.segment.header.sequence] = result.segment
         sequence = result.segment.header.sequence

@@ -52,8 +52,8 @@ class SegmentHeader:
     """The header of a log segment, which also links it to the previous segment.
 
     ``first_index`` is the next log index at the time the segment was started, and ``previous_term``
-    is the term of the entry before it. ``previous_end`` is the durable length of the previous
-    segment. ``restarts_log`` marks all earlier segments as obsolete, after a snapshot was
+    is the term of the entry before it. ``previous_segment_end`` is the durable length of the
+    previous segment. ``restarts_log`` marks all earlier segments as obsolete, after a snapshot was
     installed.
     """
 
@@ -109,7 +109,7 @@ def seed_of(sequence: int) -> int:
 
 @dataclass(slots=True)
 class Placement:
-    """The location of an entry in a segment: the offset of its record and the length of its data."""
+    """The location of an entry in a segment: its record's offset and the length of its data."""
 
     index: int
     term: int
@@ -249,7 +249,7 @@ def _checked_record(data: bytes, seed: int, at: int, limit: int) -> bytes | None
 
 
 def decode_entry(data: bytes, start: int, seed: int, placement: Placement) -> Entry | None:
-    """Decode the entry at ``placement`` from ``data``, which was read from file offset ``start``.
+    """Decode the entry at ``location`` from ``data``, which was read from file offset ``start``.
 
     Returns ``None`` if the record is damaged or is not the expected entry.
     """

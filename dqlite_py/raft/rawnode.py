@@ -293,7 +293,7 @@ class RawNode(RaftState):
     def commit_news(self) -> list[Message]:
         """As leader, return COMMIT messages for the followers that do not know the commit index.
 
-        They may be sent immediately. This is needed only with ``RawNodeConfig.defer_commit_notices``.
+        They may be sent immediately. See ``RawNodeConfig.defer_commit_notices``.
         """
         return commit_news(self) if self.role is Role.LEADER else []
 

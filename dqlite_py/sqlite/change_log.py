@@ -130,7 +130,7 @@ class Piece(NamedTuple):
 
 
 class ChangeLog:
-    """Records the row changes made through the writer connection. Used only on the writer thread."""
+    """Records the row changes made through the writer connection. Writer thread only."""
 
     def __init__(
         self, connection: apsw.Connection, unseen: Unseen, schema_token: Callable[[], int]

@@ -251,7 +251,7 @@ class Guard:
         return touched
 
     def see_schema(self, connection: apsw.Connection) -> None:
-        """Update the cached schema analysis to the schema that the connection's transaction sees."""
+        """Update the cached analysis to the schema that the connection's transaction sees."""
         was_on, self.on = self.on, False
         try:
             self.limits.see_schema(self._schema.look(connection))

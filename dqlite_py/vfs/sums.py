@@ -48,7 +48,7 @@ class ImageSums:
 
 
 class DamagedPageError(apsw.CorruptError):
-    """A page of the database file does not match its checksum. ``number`` counts from 1."""
+    """A page of the database file does not match its checksum. Pages count from 1."""
 
     extendedresult = apsw.SQLITE_CORRUPT
 

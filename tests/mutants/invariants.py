@@ -18,7 +18,7 @@ class Invariant:
 INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
     "raft": (
         Invariant(
-            "at most one leader a term; one durable vote a term (D 3.4)",
+            "at most one leader per term; one durable vote per term (D 3.4)",
             (
                 "test_member_votes_once_a_term_even_across_a_crash",
                 "test_answer_counts_once_for_each_voter",
@@ -28,17 +28,17 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("vote-forgotten", "vote-sent-before-it-is-durable"),
         ),
         Invariant(
-            "a candidate's log has everything its voters have (D 3.6.1)",
+            "a candidate's log is at least as up to date as those of its voters (D 3.6.1)",
             ("test_vote_is_refused_to_a_shorter_or_older_log", "test_raft_simulation"),
             ("vote-without-log-check",),
         ),
         Invariant(
-            "only own-term entries are committed by counting (D 3.6.2)",
+            "only entries of the leader's own term are committed by counting replicas (D 3.6.2)",
             ("test_entry_of_earlier_term_is_not_committed_by_counting",),
             ("commit-entries-of-earlier-terms",),
         ),
         Invariant(
-            "nothing at or below commit is replaced; only a conflict truncates (D 3.5)",
+            "no entry at or below the commit index is replaced; only a conflict truncates the log",
             (
                 "test_append_of_known_entries_removes_nothing",
                 "test_append_at_or_below_the_commit_index_changes_nothing",
@@ -57,7 +57,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("acknowledgement-of-another-term-counts", "append-acknowledged-before-it-is-durable"),
         ),
         Invariant(
-            "commit moves only to what was matched: append, heartbeat, snapshot",
+            "a follower commits only entries that are known to match",
             (
                 "test_commit_index_of_an_append_is_limited_to_what_it_matched",
                 "test_heartbeat_never_commits_beyond_the_acknowledged_index",
@@ -87,7 +87,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("matching-log-replaced-by-a-snapshot",),
         ),
         Invariant(
-            "a read waits for the first own-term commit and for a quorum round begun after it",
+            "a read waits for the first commit of the term, and for a quorum round",
             (
                 "test_read_waits_for_a_quorum_that_answers_after_it",
                 "test_read_waits_for_the_first_commit_of_the_term",
@@ -123,7 +123,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("test_change_that_could_not_be_applied_is_not_appended",),
         ),
         Invariant(
-            "a transferring leader takes no proposals; a failed transfer ends (D 3.10)",
+            "a leader accepts no proposals during a transfer; a failed transfer times out (D 3.10)",
             (
                 "test_transfer_brings_a_lagging_member_up_to_date_first",
                 "test_transfer_to_a_dead_member_is_given_up",
@@ -132,7 +132,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("proposals-during-a-transfer", "leadership-handed-to-a-lagging-member"),
         ),
         Invariant(
-            "windows, messages, application, uncommitted entries and waiting reads are bounded",
+            "in-flight appends, messages, entries being applied, uncommitted entries and pending",
             (
                 "test_window_is_limited_by_count",
                 "test_window_is_limited_by_bytes",
@@ -143,7 +143,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
         Invariant(
-            "who is not of one piece with the cluster says so and ends; nobody else ends over it",
+            "a member whose history diverges from the cluster's reports it and stops",
             (
                 "test_a_member_that_lost_committed_entries_hears_it_from_its_leader",
                 "test_who_has_committed_what_the_leader_lacks_says_so_at_its_first_append",
@@ -153,7 +153,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
     ),
     "journal": (
         Invariant(
-            "What `write` returned for is there after any crash.",
+            "Everything for which `write` has returned survives any crash.",
             (
                 "test_a_power_cut_at_every_operation_keeps_what_was_acknowledged",
                 "test_random_operations_with_random_power_cuts_match_the_model",
@@ -161,7 +161,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("log-not-synced", "hard-state-waits-for-entries", "segment-name-not-synced"),
         ),
         Invariant(
-            "What is damaged in a way that no crash explains is refused with one line",
+            "Damage that a crash cannot explain stops the start with an error that names the file.",
             (
                 "test_any_flipped_byte_of_the_log_is_refused_or_harmless",
                 "test_a_flipped_byte_is_refused_or_was_never_written",
@@ -178,7 +178,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("torn-tail-erased-without-sync", "log-not-synced"),
         ),
         Invariant(
-            "An entry replaces all that is recorded at its index and beyond.",
+            "An entry replaces all stored entries from its index on.",
             (
                 "test_an_entry_replaces_everything_from_its_index_on",
                 "test_a_replaced_tail_stays_replaced_when_the_segment_before_it_is_gone",
@@ -186,27 +186,27 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("entry-at-the-commit-index-replaced",),
         ),
         Invariant(
-            "term, vote and commit never go back",
+            "The stored term, vote and commit index never go back.",
             ("test_term_vote_and_commit_never_go_back", "test_a_stored_commit_index_is_durable"),
             ("second-vote-in-a-term-stored",),
         ),
         Invariant(
-            "A named segment is never without a valid first batch.",
+            "A file with a segment's name always has a valid first batch.",
             ("test_a_power_cut_at_every_operation_keeps_what_was_acknowledged",),
             ("new-segment-not-synced",),
         ),
         Invariant(
-            "leading segments without an entry above the manifest, oldest first, a directory fsync",
+            "oldest first, with a directory fsync after each, so a crash leaves no gap.",
             ("test_compaction_removes_whole_segments_oldest_first",),
             ("segment-dropped-one-entry-early", "directory-not-synced-after-compaction"),
         ),
         Invariant(
-            "Term and vote go into its first batch.",
+            "The first batch of the new segment has the term and the vote.",
             ("test_an_installed_snapshot_restarts_the_log_and_keeps_the_vote",),
             ("vote-lost-when-a-snapshot-restarts-the-log",),
         ),
         Invariant(
-            "After the first `OSError` the writer is dead",
+            "After the first `OSError`, every call of the writer raises `DiskFailed`",
             (
                 "test_after_a_failed_sync_nothing_is_written_any_more",
                 "test_every_failing_operation_stops_the_log",
@@ -214,12 +214,12 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("write-after-a-failed-sync",),
         ),
         Invariant(
-            "old or new, whole.",
+            "After a crash the file has either its complete old or its complete new content.",
             ("test_a_power_cut_while_replacing_the_manifest_leaves_the_old_or_the_new",),
             ("replaced-file-not-synced", "replaced-file-name-not-synced"),
         ),
         Invariant(
-            "larger version than this program's is `NewerFormat`",
+            "a format version above this program's raises `NewerFormat`",
             (
                 "test_a_newer_format_is_refused",
                 "test_a_sealed_file_of_the_very_next_version_is_refused",
@@ -235,7 +235,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
         Invariant(
-            "begun anew behind the manifest",
+            "The log is restarted after the manifest",
             (
                 "test_a_log_that_disagrees_with_the_manifest_is_begun_anew",
                 "test_a_log_that_contradicts_the_manifest_in_what_was_committed_is_refused",
@@ -253,22 +253,22 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("injection-without-the-write-lock",),
         ),
         Invariant(
-            "No index header ever comes again (page caches live on equal headers)",
+            "A wal-index header never recurs",
             ("test_no_header_ever_comes_again",),
             ("header-comes-again",),
         ),
         Invariant(
-            "Frame writes are not append-only; only the index says what is committed",
+            "Frame writes are not append-only; only the wal-index shows what is committed",
             ("test_frames_may_be_overwritten", "test_leftovers_of_an_aborted_spill_never_count"),
             ("frames-counted-by-the-list", "size-flag-of-an-overwritten-frame-stays"),
         ),
         Invariant(
-            "A captured batch is exactly one commit, each page once, the last image",
+            "A captured batch is exactly one commit, with the last image of each page",
             ("test_a_capture_is_exactly_one_commit", "test_random_workload_gives_equal_bytes"),
             ("first-image-of-a-page-is-shipped",),
         ),
         Invariant(
-            "A commit put in place in pieces is shown with the last, or never",
+            "A commit that is injected in several batches becomes visible with the last one",
             (
                 "test_it_is_shown_with_its_last_pages",
                 "test_who_goes_on_to_write_has_none_of_what_never_ended",
@@ -276,7 +276,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("commit-shown-before-its-last-part",),
         ),
         Invariant(
-            "Entries never published are cleaned away",
+            "Wal-index entries that were never published are removed",
             (
                 "test_index_entries_never_published_are_replaced",
                 "test_frames_never_published_are_dropped_by_an_injection",
@@ -284,35 +284,35 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("leftover-index-entries-stay",),
         ),
         Invariant(
-            "A checkpoint copies pages as they are at its end, whatever newer frames they have",
+            "A checkpoint copies each page as of its end position",
             ("test_a_checkpoint_below_speculation_outlives_its_rollback",),
             ("newer-frames-hide-those-to-be-copied",),
         ),
         Invariant(
-            "Frames are given up only when the file has them and nobody reads any",
+            "Frames are dropped only when they are in the file and no read is running",
             ("test_sqlite_restart", "test_a_reader_on_frames_delays_the_restart_only"),
             ("wal-restarts-before-it-is-copied", "wal-restarts-under-a-reader"),
         ),
         Invariant(
-            "Pages that a later committed frame has again are given up when nobody reads before",
+            "A superseded page image is freed only when no read or checkpoint can need it",
             ("test_the_wal_keeps_a_page_once_unless_somebody_needs_an_older_one",),
             ("superseded-pages-freed-under-a-reader",),
         ),
         Invariant(
-            "Places in the WAL outlive the frames before them",
+            "WAL positions stay valid when earlier frames are dropped",
             ("test_under_constant_load_the_wal_keeps_what_came_during_the_checkpoint",),
             ("frames-sought-where-they-were-before-the-wal-began-anew",),
         ),
         Invariant(
-            "Index in the heap; no -wal, -shm or journal beside the file",
+            "The wal-index is in the heap, and no -wal, -shm or journal file exists",
             ("test_the_index_lives_in_the_heap", "test_what_another_program_left_is_refused"),
         ),
         Invariant(
-            "The file is never opened but through SQLite",
+            "The database file is opened only through SQLite",
             ("test_no_source_does_what_would_undermine_the_locks",),
         ),
         Invariant(
-            "Header and entries are the ones SQLite would write, past one region too",
+            "The wal-index header and entries equal those that SQLite would write",
             (
                 "test_our_header_is_the_one_that_sqlite_would_write",
                 "test_our_index_entries_are_the_ones_that_sqlite_would_make",
@@ -321,11 +321,11 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("first-region-one-frame-shorter",),
         ),
         Invariant(
-            "Recovery from the frames is right, and never happens",
+            "A wal-index recovery gives the correct result, but never happens",
             ("test_sqlite_can_rebuild_the_index_from_the_frames",),
         ),
         Invariant(
-            "A page that is not what was written there is never read from the file",
+            "A page that does not match its checksum is never returned from the file",
             (
                 "test_with_checksums_every_flipped_bit_is_noticed",
                 "test_so_it_is_in_long_values",
@@ -334,37 +334,37 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("parts-of-pages-read-unchecked",),
         ),
         Invariant(
-            "The first page is no damaged one while a checkpoint writes it",
+            "The first page is not reported as damaged while a checkpoint writes it",
             ("test_they_can_be_opened_while_a_checkpoint_writes_the_first_page",),
             ("page-under-a-checkpoint-counts-as-damaged",),
         ),
         Invariant(
-            "A delta makes the page that was meant, or none",
+            "A delta produces the intended page or none",
             (
                 "test_deltas_are_small_and_make_the_same_pages",
                 "test_a_delta_on_another_page_is_lost_and_never_data",
             ),
             ("delta-on-another-page-is-data",),
         ),
-        Invariant("All members start from equal bytes", ("test_genesis_never_changes",)),
+        Invariant("All members start from identical bytes", ("test_genesis_never_changes",)),
     ),
     "sqlite": (
         Invariant(
-            "No SQL before the replay is done",
+            "No SQL runs before the replay is done",
             ("test_no_sql_runs_before_the_replay_is_done",),
             ("sql-before-replay-is-done",),
         ),
         Invariant(
-            "After replay no page is missing from file and WAL; signature and page size are right",
+            "After the replay every page is in the file or the WAL",
             ("test_sqlite_damage",),
         ),
         Invariant(
-            "Injection only without speculation",
+            "Frames are injected only when there is no speculation",
             ("test_pages_are_injected_only_without_speculation",),
             ("injection-on-top-of-speculation",),
         ),
         Invariant(
-            "After a rollback every connection is new; nobody looks meanwhile",
+            "A rollback reopens every connection, and no read runs during it",
             (
                 "test_sqlite_lost_schema",
                 "test_a_rollback_interrupts_readers_and_waits_for_them",
@@ -378,7 +378,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("checkpoint-of-speculation",),
         ),
         Invariant(
-            "Nothing reaches the file before `save` returned; complete means synced",
+            "A checkpoint writes nothing before `save` has returned",
             (
                 "test_pages_are_saved_before_the_first_one_is_written",
                 "test_the_file_is_synced_even_if_frames_arrive_meanwhile",
@@ -390,7 +390,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "pinned-checkpoint-counts-as-complete",
             ),
         ),
-        Invariant("A torn checkpoint is healed by replay from the base", ("test_sqlite_chaos",)),
+        Invariant("A torn checkpoint is repaired by replay from the base", ("test_sqlite_chaos",)),
         Invariant(
             "A batch without effect has no pages; a rerun starts from the same counters",
             (
@@ -404,14 +404,12 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "ended-transaction-continued",
             ),
         ),
+        Invariant("Permitted user statements behave as in sqlite3", ("test_sqlite_statements",)),
         Invariant(
-            "Users' statements do what they may, as sqlite3 does it", ("test_sqlite_statements",)
+            "Every table that a statement may read or write is reported", ("test_sqlite_touched",)
         ),
         Invariant(
-            "Every table that a statement may read or write is told", ("test_sqlite_touched",)
-        ),
-        Invariant(
-            "Which indexes depend on SQLite's version, and how they are made right",
+            "Indexes that depend on SQLite's version are detected and rebuilt",
             ("test_sqlite_renewal",),
         ),
         Invariant(
@@ -423,18 +421,18 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             "Replaced functions and rewritten statements give SQLite's results",
             ("test_sqlite_rewrites",),
         ),
-        Invariant("Functions answer as Django's own do, in bounds", ("test_sqlite_functions",)),
+        Invariant("Django's functions return the same results", ("test_sqlite_functions",)),
         Invariant(
-            "A transaction over several calls is one batch, or nothing",
+            "An interactive transaction commits as one batch or has no effect",
             ("test_replica_transactions",),
         ),
         Invariant(
-            "Settings of every connection",
+            "Every connection has the settings that replication depends on",
             ("test_every_connection_is_configured",),
             ("checkpoint-on-close",),
         ),
         Invariant(
-            "A user's connection has its own pragmas, whoever shares the writer",
+            "Each client has its own pragmas, although all clients share the writer",
             ("test_sqlite_connection_state",),
         ),
         Invariant(
@@ -445,7 +443,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
         Invariant(
-            "Members are byte-equal after any history",
+            "Members are byte-identical after any history",
             ("test_random_workload_gives_equal_bytes", "test_sqlite_chaos"),
         ),
     ),
