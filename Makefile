@@ -11,7 +11,7 @@ JEPSEN := $(VENV)/.jepsen-installed
 BENCH := $(VENV)/.bench-installed
 LIBRARIES := $(VENV)/.libraries-installed
 
-.PHONY: help venv demo check test lowest release-check coverage lint transcripts sim alchemy django kubernetes jepsen proto pins bench bench-sql profile diff dist clean
+.PHONY: help venv libraries demo check test lowest release-check coverage lint transcripts sim alchemy django kubernetes jepsen proto pins bench bench-sql profile diff dist clean
 
 help:
 	@echo "make demo           three servers on this machine, a guided tour (installs what it needs)"
@@ -63,6 +63,8 @@ $(LIBRARIES): $(DEV)
 	@touch $@
 
 venv: $(DEV)
+
+libraries: $(LIBRARIES)
 
 demo: $(RUNTIME)
 	$(BIN)/dqlite-py demo
