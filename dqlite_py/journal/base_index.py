@@ -22,12 +22,12 @@ _BODY: Final = struct.Struct("<QQ")
 class BaseIndex:
     """The log position up to which a database's main file is complete.
 
-    ``last_frames_index`` is the last entry at or before ``index`` that changed this database.
+    ``last_write_index`` is the last entry at or before ``index`` that changed this database.
     """
 
     index: int
     last_frames: int
-    note: bytes = b""  # of entry ``last_frames_index``, if known; persisted by ``ChecksumFile``
+    note: bytes = b""  # of entry ``last_write_index``, if known; persisted by ``ChecksumFile``
 
 
 def load(disk: Disk, path: str) -> BaseIndex | None:

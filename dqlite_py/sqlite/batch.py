@@ -104,9 +104,9 @@ class BatchRunner:
         several jobs raise BatchTooLarge. Also raises Fatal, or any other exception of a job.
         Everything is rolled back when this method raises.
 
-        ``refuses_first`` promises that the jobs change only rows, only through this connection, and
-        raise before their first change. They then run without savepoints. If one breaks the
-        promise, all are rerun with savepoints.
+        ``validates_before_writing`` promises that the jobs change only rows, only through this
+        connection, and raise before their first change. They then run without savepoints. If one
+        breaks the promise, all are rerun with savepoints.
         """
         refused: dict[int, DqliteError] = {}
         start = mark()
