@@ -70,9 +70,9 @@ sqlite_version_info: Final = (3, 50, 0)
 
 # The arguments that sqlite3.connect() accepts by position, in order.
 POSITIONS = (
-    *("timeout", "detect_types", "isolation_level", "check_same_thread", "factory"),
-    *("cached_statements", "uri"),
-)
+    "timeout", "detect_types", "isolation_level", "check_same_thread", "factory",
+    "cached_statements", "uri",
+)  # fmt: skip
 
 
 def connect(url: str, *arguments: Any, **settings: Any) -> Connection:

@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
 from dqlite_py.client.blob import AsyncBlob
-from dqlite_py.client.connection import CursorState, RowFactory
+from dqlite_py.client.connection import ConnectionProperties, CursorState, RowFactory
 from dqlite_py.client.feed import AsyncFeed
 from dqlite_py.client.rows import Rows
 from dqlite_py.client.session import Session, Values
@@ -16,7 +16,7 @@ from dqlite_py.client.session import Session, Values
 T = TypeVar("T")
 
 
-class AsyncConnection:
+class AsyncConnection(ConnectionProperties):
     """An asyncio connection to one database of a cluster. It behaves like ``Connection``.
 
     Tasks may share a connection: their calls run one at a time, in the same transaction. As a
@@ -39,27 +39,6 @@ class AsyncConnection:
         if value is True and not self.session.autocommit and self.in_transaction:
             await self.commit()
         self.session.set_control(value)
-
-    @property
-    def text_factory(self) -> Any:
-        """The function that converts TEXT values; see ``Connection.text_factory``."""
-        return self.session.text_factory
-
-    @text_factory.setter
-    def text_factory(self, value: Any) -> None:
-        self.session.text_factory = value
-
-    @property
-    def total_changes(self) -> int:
-        """The number of rows that this connection has inserted, updated or deleted since it was
-        opened.
-        """
-        return int(self.session.kept.state.total_changes)
-
-    @property
-    def in_transaction(self) -> bool:
-        """Whether a transaction is open."""
-        return self.session.in_transaction
 
     def cursor(self) -> AsyncCursor:
         """Return a new cursor."""

@@ -42,7 +42,34 @@ _COMPUTE = f"select the values and compute with them here; or {_COPY}"
 _TUNED = "each server has its own"
 
 
-class Connection:
+class ConnectionProperties:
+    """The properties that ``Connection`` and ``AsyncConnection`` share."""
+
+    session: Session
+
+    @property
+    def text_factory(self) -> Any:
+        """The function that converts TEXT values: ``str``, or a callable that takes UTF-8 bytes."""
+        return self.session.text_factory
+
+    @text_factory.setter
+    def text_factory(self, value: Any) -> None:
+        self.session.text_factory = value
+
+    @property
+    def total_changes(self) -> int:
+        """The number of rows that this connection has inserted, updated or deleted since it was
+        opened.
+        """
+        return int(self.session.kept.state.total_changes)
+
+    @property
+    def in_transaction(self) -> bool:
+        """Whether a transaction is open."""
+        return self.session.in_transaction
+
+
+class Connection(ConnectionProperties):
     """A connection to one database of a cluster, with the interface of ``sqlite3.Connection``.
 
     Unless ``autocommit`` is on, a write begins a transaction, which lasts until ``commit`` or
@@ -134,27 +161,6 @@ class Connection:
         if level is None and not self.session.autocommit and self.in_transaction:
             self.commit()
         self.session.autocommit, self.session.isolation_level = level is None, level
-
-    @property
-    def text_factory(self) -> Any:
-        """The function that converts TEXT values: ``str``, or a callable that takes UTF-8 bytes."""
-        return self.session.text_factory
-
-    @text_factory.setter
-    def text_factory(self, value: Any) -> None:
-        self.session.text_factory = value
-
-    @property
-    def total_changes(self) -> int:
-        """The number of rows that this connection has inserted, updated or deleted since it was
-        opened.
-        """
-        return int(self.session.kept.state.total_changes)
-
-    @property
-    def in_transaction(self) -> bool:
-        """Whether a transaction is open."""
-        return self.session.in_transaction
 
     @property
     def closed(self) -> bool:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from copy import copy
 from typing import Any, TypeVar
 
+from dqlite_py import sqltext
 from dqlite_py.client import databases, statements
 from dqlite_py.client.exceptions import (
     CLOSED,
@@ -139,7 +140,7 @@ class Session:
 
     async def execute(self, sql: str, values: Values, consistency: str | None = None) -> Rows:
         """Run one statement with one set of parameters, and return its result."""
-        if self._commit_failure is not None and statements.verb(sql) not in {"COMMIT", "END"}:
+        if self._commit_failure is not None and sqltext.verb(sql) not in {"COMMIT", "END"}:
             self._commit_failure = None
         repeated = self._repeated.get(sql)
         if repeated is not None and self._reads_alone():
@@ -153,7 +154,7 @@ class Session:
         if type(values) is not tuple or values:
             names = () if type(values) in SEQUENCES else statements.parameter_names(sql)
             put_parameters(statement.parameters.add(), values, names)
-        verb = statements.verb(sql)
+        verb = sqltext.verb(sql)
         if verb in CONTROL:
             self._check_open()
             statements.control(sql)
@@ -202,7 +203,7 @@ class Session:
     async def execute_many(self, sql: str, runs: Iterable[Values]) -> Rows:
         """Run one statement for each parameter set in ``runs``, atomically and in few requests."""
         self._check_usable()
-        verb = statements.verb(sql)
+        verb = sqltext.verb(sql)
         if verb in CONTROL or verb in SAVEPOINTS or statements.reads(sql):
             raise ProgrammingError("executemany() is for statements that write")
         self.kept.check_writes()
@@ -236,7 +237,7 @@ class Session:
         """Commit statements together in one request, without tracing them."""
         results = await self._at_once([_statement(sql) for sql in texts])
         for sql, result in zip(texts, results, strict=True):
-            self.kept.ran(statements.verb(sql), result)
+            self.kept.ran(sqltext.verb(sql), result)
 
     async def execute_batch(self, texts: Sequence[str], *, traces: bool) -> int:
         """Run a prefix of the statements in the open transaction, and return its length (maybe 0).
@@ -255,11 +256,11 @@ class Session:
         for sql in texts[: len(results) + len(failure)] if traces else ():
             self.trace(sql)
         for sql, result in zip(texts, results, strict=False):
-            self.kept.ran(statements.verb(sql), result)
+            self.kept.ran(sqltext.verb(sql), result)
         if not failure:
             return len(results)
         if isinstance(failure[0], IntegrityError):
-            self.kept.refused(statements.verb(texts[len(results)]))
+            self.kept.refused(sqltext.verb(texts[len(results)]))
         self._forget_ended()
         raise failure.pop()
 
@@ -615,7 +616,7 @@ class Session:
         if (answer := await self._short_answer(request)) is not None:
             self._saw(answer, wanted)
             sql = statement.sql
-            if len(sql) <= statements.KNOWN_CHARACTERS_MAX and not asks_connection(sql):
+            if len(sql) <= sqltext.KNOWN_CHARACTERS_MAX and not asks_connection(sql):
                 if len(self._repeated) == REPEATED_MAX:
                     del self._repeated[next(iter(self._repeated))]
                 self._repeated[sql] = Repeated(request)

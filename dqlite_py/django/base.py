@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import chain
 from sqlite3 import PARSE_COLNAMES, PARSE_DECLTYPES
 from typing import Any, Final, Self
-from urllib.parse import quote
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error
@@ -17,7 +15,7 @@ from django.db.backends.utils import debug_transaction
 
 import dqlite_py.client
 from dqlite_py.client import Connection, Cursor, TransactionLost
-from dqlite_py.django.client import DatabaseClient
+from dqlite_py.django.client import DatabaseClient, url_of
 from dqlite_py.django.creation import DatabaseCreation
 from dqlite_py.django.features import DatabaseFeatures
 from dqlite_py.django.operations import DatabaseOperations
@@ -25,19 +23,6 @@ from dqlite_py.django.operations import DatabaseOperations
 # The driver's isolation level for each of Django's transaction modes. In a deferred transaction,
 # SQLite refuses a write if the data read before has changed; the driver calls that SERIALIZABLE.
 LEVELS: Final = {"DEFERRED": "SERIALIZABLE", "EXCLUSIVE": "IMMEDIATE", "IMMEDIATE": "IMMEDIATE"}
-_HAS_PORT: Final = re.compile(r"([^:]+|\[[^]]*\]):\d+")
-
-
-def url_of(settings: Mapping[str, Any]) -> str:
-    """Return the driver's URL for an entry of ``DATABASES``.
-
-    PORT applies to hosts without a port.
-    """
-    hosts = [host.strip() for host in str(settings["HOST"]).split(",") if host.strip()]
-    if port := settings["PORT"]:
-        hosts = [host if _HAS_PORT.fullmatch(host) else f"{host}:{port}" for host in hosts or [""]]
-        hosts = [host if host[0] != ":" else f"127.0.0.1{host}" for host in hosts]
-    return f"dqlite://{','.join(hosts)}/{quote(str(settings['NAME']), safe='')}"
 
 
 @contextmanager

@@ -4,14 +4,29 @@ sql``.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
+from urllib.parse import quote
 
 from django.db.backends.base.client import BaseDatabaseClient
 
 from dqlite_py.client.settings import Settings
 
 _FLAGS: Final = {"cafile": "--cacert", "certfile": "--cert", "keyfile": "--key"}
+_HAS_PORT: Final = re.compile(r"([^:]+|\[[^]]*\]):\d+")
+
+
+def url_of(settings: Mapping[str, Any]) -> str:
+    """Return the driver's URL for an entry of ``DATABASES``.
+
+    PORT applies to hosts without a port.
+    """
+    hosts = [host.strip() for host in str(settings["HOST"]).split(",") if host.strip()]
+    if port := settings["PORT"]:
+        hosts = [host if _HAS_PORT.fullmatch(host) else f"{host}:{port}" for host in hosts or [""]]
+        hosts = [host if host[0] != ":" else f"127.0.0.1{host}" for host in hosts]
+    return f"dqlite://{','.join(hosts)}/{quote(str(settings['NAME']), safe='')}"
 
 
 class DatabaseClient(BaseDatabaseClient):
@@ -27,8 +42,6 @@ class DatabaseClient(BaseDatabaseClient):
 
         The password goes into the environment, where other users of the machine cannot read it.
         """
-        from dqlite_py.django.base import url_of
-
         options = settings_dict["OPTIONS"]
         secure = bool(options.get("tls") or options.keys() & _FLAGS.keys())
         scheme = "https" if secure else "http"

@@ -13,8 +13,8 @@ from dqlite_py.client.connection import opened
 from dqlite_py.client.settings import Settings
 from dqlite_py.client.wire import finish
 from dqlite_py.config import flag_names, load, names_of
+from dqlite_py.embedded.session import InsideSession, open_async_session
 from dqlite_py.embedded.thread import ELSEWHERE, MemberThread
-from dqlite_py.embedded.wire import InsideSession, open_async_session
 from dqlite_py.errors import InvalidSetting, ServerStopped, StartRefused
 from dqlite_py.server.backup_checks import require_valid_backup_settings
 from dqlite_py.system.log_fields import FieldsTold

@@ -19,6 +19,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import ReplicaPort
 
 PREFIX = b"dqlite/sql/"
+INDEX_BYTES = 8  # of the applied index that precedes the leader's response to a write
 PROBE = "SELECT 1"  # every released driver sends it to connect and to learn the version
 
 

@@ -33,8 +33,9 @@ T = TypeVar("T")
 KEYSPACE: Final = "etcd"  # the database name under which clients query these tables
 MayRead = Callable[[bytes], bool]
 
-_NONE: Mapping[str, str] = MappingProxyType({})
 _JSON_STARTS = (b"{", b"[")
+_CONTENT = ("key", "value", "json")
+_CREATION = ("create_revision", "version", "lease")
 _FIELDS = "row.key, row.id, row.create_revision, row.version, row.lease"
 _LIVE = """SELECT {fields} FROM (SELECT MAX(id) AS newest FROM revisions
     WHERE id < ?1 AND {interval} GROUP BY key HAVING MAX(id) & 1 = 0) AS live
@@ -107,9 +108,7 @@ class KeyspaceTables:
 class _Keys:
     """The table ``kv``: the live keys at the committed revision."""
 
-    columns: tuple[str, ...] = (
-        *("key", "value", "json", "create_revision", "mod_revision", "version", "lease"),
-    )
+    columns: tuple[str, ...] = (*_CONTENT, "create_revision", "mod_revision", "version", "lease")
     parameters: tuple[str, ...] = ()
     keyed = True
     _statement = _LIVE
@@ -140,8 +139,8 @@ class _Keys:
                 raise ReadInterrupted
             if may_read is None or may_read(key):
                 shown = _json(value) if with_json else None
-                row = self._row(_text(key), _text(value), shown, number, created, version, lease)
-                yield (*row, *map(_indexed_text, found))
+                metadata = self._metadata(number, created, version, lease)
+                yield (_text(key), _text(value), shown, *metadata, *map(_indexed_text, found))
 
     def _select(self, wanted: Wanted) -> tuple[str, list[Value]]:
         """Return the query on etcd's tables, and its parameters after the first (the ID bound)."""
@@ -165,17 +164,8 @@ class _Keys:
         interval = "key >= ? AND key < ?"
         return self._statement.format(fields=listed, interval=interval), [wanted.first, wanted.end]
 
-    def _row(
-        self,
-        key: Value,
-        value: Value,
-        shown: Value,
-        number: int,
-        created: int,
-        version: int,
-        lease: int,
-    ) -> Row:
-        return key, value, shown, created, number >> MAIN_SHIFT, version, lease
+    def _metadata(self, number: int, created: int, version: int, lease: int) -> Row:
+        return created, number >> MAIN_SHIFT, version, lease
 
 
 class _KeysAt(_Keys):
@@ -196,34 +186,27 @@ class _KeysAt(_Keys):
 class _History(_Keys):
     """The table ``kv_history``: every change of a key that has not been compacted."""
 
-    columns: tuple[str, ...] = (
-        *("key", "value", "json", "revision", "deleted"),
-        *("create_revision", "version", "lease"),
-    )
+    columns: tuple[str, ...] = (*_CONTENT, "revision", "deleted", *_CREATION)
     _statement = _HISTORY
     _indexed = _INDEXED
 
-    def _row(
-        self,
-        key: Value,
-        value: Value,
-        shown: Value,
-        number: int,
-        created: int,
-        version: int,
-        lease: int,
-    ) -> Row:
+    def _metadata(self, number: int, created: int, version: int, lease: int) -> Row:
         deleted = number & TOMBSTONE
-        return key, value, shown, number >> MAIN_SHIFT, deleted, created, version, lease
+        return number >> MAIN_SHIFT, deleted, created, version, lease
 
 
-class _Indexes:
+class _PlainTable:
+    """A table without parameters, key ranges or indexes."""
+
+    parameters: tuple[str, ...] = ()
+    keyed = False
+    indexes: Mapping[str, str] = MappingProxyType({})
+
+
+class _Indexes(_PlainTable):
     """The table ``indexes``: the expression indexes that users have created on the keyspace."""
 
     columns: tuple[str, ...] = ("name", "expression")
-    parameters: tuple[str, ...] = ()
-    keyed = False
-    indexes = _NONE
 
     def __init__(self, present: Iterable[Index]) -> None:
         self._present = present
@@ -233,16 +216,13 @@ class _Indexes:
         yield from self._present
 
 
-class _Leases:
+class _Leases(_PlainTable):
     """The table ``leases``: the leases whose keys the caller may read.
 
     It shows the granted TTL, because only the leader knows the remaining time.
     """
 
     columns: tuple[str, ...] = ("id", "ttl_s")
-    parameters: tuple[str, ...] = ()
-    keyed = False
-    indexes = _NONE
 
     def __init__(self, view: View, may_read: MayRead | None) -> None:
         self._view = view
@@ -256,13 +236,10 @@ class _Leases:
                 yield lease, ttl_s
 
 
-class _Members:
+class _Members(_PlainTable):
     """The table ``members``. IDs are hexadecimal, as etcdctl shows them."""
 
     columns: tuple[str, ...] = ("id", "name", "peer_urls", "client_urls", "is_learner", "is_leader")
-    parameters: tuple[str, ...] = ()
-    keyed = False
-    indexes = _NONE
 
     def __init__(self, replica: ReplicaPort) -> None:
         self._members = replica.members()

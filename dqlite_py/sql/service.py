@@ -32,6 +32,7 @@ from dqlite_py.replica.contract import DatabaseCopy, Session
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import keys, reads, values
 from dqlite_py.sql.access import (
+    INDEX_BYTES,
     Freshness,
     may_read,
     own_write_applied,
@@ -51,7 +52,8 @@ from dqlite_py.sql.older_leaders import AS_CONNECTION, call_as_connection
 from dqlite_py.sql.pieces import Pieces
 from dqlite_py.sql.restore import Restores
 from dqlite_py.sql.short import ShortQueries
-from dqlite_py.sql.transactions import Conversation, Transactions
+from dqlite_py.sql.transaction_proxy import Conversation
+from dqlite_py.sql.transactions import Transactions
 from dqlite_py.sql.vacuum import Submit, is_vacuum, vacuum_in_steps
 from dqlite_py.sql.writer_shares import Postponed, WriterShares
 from dqlite_py.sqlite import change_log
@@ -70,7 +72,6 @@ EXECUTE: Final = "sql.execute"
 INTERRUPT: Final = "sql.interrupt"
 READ: Final = "sql.read"
 _LEADERS_ANSWER_BYTES: Final = 16 << 20  # for a query that another member has forwarded
-_INDEX_BYTES: Final = 8
 _INTERRUPT_S: Final = 1.0
 
 
@@ -175,9 +176,9 @@ class SqlService:
         except RequestTooLarge:
             refused = refusal(TOO_LARGE, f"the request is refused: {TOO_MUCH}")
             return pb.ExecuteResponse(error=values.statement_error(refused))
-        index = int.from_bytes(answer[:_INDEX_BYTES], "big")
+        index = int.from_bytes(answer[:INDEX_BYTES], "big")
         await own_write_applied(self._replica, index, self._timeout_s)
-        return pb.ExecuteResponse.FromString(answer[_INDEX_BYTES:])
+        return pb.ExecuteResponse.FromString(answer[INDEX_BYTES:])
 
     async def _change_keyspace(
         self, statements: Sequence[pb.Statement], caller: Caller | None
@@ -193,7 +194,7 @@ class SqlService:
         caller = packed_caller(caller)
         with self.admission.admit(caller, request.database, len(data)):
             response = await self._execute_here(request, caller, len(data))
-        index = self._replica.applied_index.to_bytes(_INDEX_BYTES, "big")
+        index = self._replica.applied_index.to_bytes(INDEX_BYTES, "big")
         packed: bytes = response.SerializeToString()
         return index + packed
 

@@ -15,13 +15,8 @@ import msgpack
 
 from dqlite_py.auth.book import AuthBook
 from dqlite_py.auth.grants import Grant
-from dqlite_py.auth.refusals import PermissionDenied
-from dqlite_py.auth.state import Caller
 from dqlite_py.errors import (
-    DqliteError,
     NotLeader,
-    OutcomeUnknown,
-    PeerUnreachable,
     RequestTooLarge,
     TransactionEnded,
 )
@@ -33,15 +28,14 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.write_turns import Transaction
 from dqlite_py.sql import keys, values
 from dqlite_py.sql.access import (
+    INDEX_BYTES,
     may_read,
-    own_write_applied,
     packed_caller,
     require_write,
     write_grant,
 )
-from dqlite_py.sql.admission import Admission, mark_connection, tenant_of
+from dqlite_py.sql.admission import tenant_of
 from dqlite_py.sql.clients import Clients, Looking
-from dqlite_py.sql.keyspace import KEYSPACE
 from dqlite_py.sql.limits import SqlLimits, Work
 from dqlite_py.sql.machine import (
     DEFECTS,
@@ -53,7 +47,7 @@ from dqlite_py.sql.machine import (
     refusal,
     require_quota,
 )
-from dqlite_py.sql.older_leaders import AS_CONNECTION, OlderLeader, call_as_connection
+from dqlite_py.sql.older_leaders import AS_CONNECTION
 from dqlite_py.sql.writer_shares import WriterShares
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.statements import (
@@ -68,12 +62,9 @@ from dqlite_py.sqlite.touched import NONE, Tables, joined
 
 BEGIN: Final = "sql.begin"
 STEP: Final = "sql.step"
-_INDEX_BYTES: Final = 8
 PACKED_BYTES_MAX: Final = 16 << 20  # per result; Python needs several times as much
 RETURN_S: Final = 0.2  # time for a client to find the new leader after a failover
 _BATCH_RESULT_BYTES: Final = 256 << 10
-_GIVE_UP_S: Final = 1.0
-_ROLLBACK: Final = pb.TransactRequest(rollback=pb.TransactRequest.Rollback())
 
 
 @dataclass(slots=True)
@@ -300,7 +291,7 @@ class Transactions:
             found.grant.check()
             response = await self._run(found, request)
             found.grant.check()
-        index = self._replica.applied_index.to_bytes(_INDEX_BYTES, "big")
+        index = self._replica.applied_index.to_bytes(INDEX_BYTES, "big")
         packed: bytes = response.SerializeToString()
         return index + packed
 
@@ -433,133 +424,3 @@ def ended(
     """
     error = refusal(code, f"the transaction was rolled back: {reason}")
     return pb.TransactResponse(error=values.statement_error(error))
-
-
-class Conversation:
-    """A proxy that forwards the requests of one client's transaction to the leader that holds it.
-
-    Event loop only.
-    """
-
-    def __init__(
-        self,
-        replica: Replica,
-        clients: Clients,
-        admission: Admission,
-        *,
-        timeout_s: float,
-        statements_s: float,
-    ) -> None:
-        """A call may take ``timeout_s``, plus ``statements_s`` if it runs statements."""
-        self._replica = replica
-        self._clients = clients
-        self._admission = admission
-        self._timeout_s = timeout_s
-        self._statements_s = statements_s
-        self._leader_id = 0
-        self._number = clients.number()
-        self._open = False
-        self._older: OlderLeader | None = None  # set if the leader runs the first release
-
-    @property
-    def open(self) -> bool:
-        """Whether the transaction has begun and accepts further requests."""
-        return self._open
-
-    def _set_open(self, value: bool) -> None:
-        self._open = value
-        self._clients.set_present(self._number, value)
-
-    async def begin(
-        self, request: pb.TransactRequest, caller: Caller | None
-    ) -> pb.TransactResponse:
-        """Begin the transaction on the leader.
-
-        Raises DatabaseNotFound, InvalidKey, KeyForgotten, an AuthRefusal or OutcomeUnknown.
-        """
-        if not request.HasField("begin"):
-            error = refusal(MISUSE, "a transaction starts with begin")
-            return pb.TransactResponse(error=values.statement_error(error))
-        if request.begin.database == KEYSPACE:
-            error = refusal(MISUSE, "etcd's keyspace has no transactions of SQL: use autocommit")
-            return pb.TransactResponse(error=values.statement_error(error))
-        payload = msgpack.packb([caller, self._number, request.begin.SerializeToString()])
-        response = pb.TransactResponse()
-        mark_connection(caller, request.begin.database)
-        self._clients.set_present(self._number, True)
-        try:
-            with self._admission.admit(caller, request.begin.database, len(payload)):
-                answer = await self._call_leader(request.begin, payload)
-            self._leader_id, data = msgpack.unpackb(answer)
-            response = pb.TransactResponse.FromString(data)
-        except StatementError as error:
-            response = pb.TransactResponse(error=values.statement_error(error))
-        except (OutcomeUnknown, asyncio.CancelledError):
-            # The transaction may still begin on the leader, and would then block other writers.
-            with suppress(DqliteError):
-                await self._replica.call_leader(STEP, self._packed(_ROLLBACK, None), _GIVE_UP_S)
-            raise
-        finally:
-            self._set_open(response.open)
-        return response
-
-    async def _call_leader(self, begin: pb.TransactRequest.Begin, payload: bytes) -> bytes:
-        if not begin.HasField("connection"):  # the client uses an older driver
-            return await self._replica.call_leader(BEGIN, payload, self._timeout_s)
-        wanted = begin.database, begin.connection
-        answer, self._older = await call_as_connection(
-            self._replica, BEGIN, payload, self._timeout_s, *wanted
-        )
-        return answer
-
-    async def go_on(
-        self, request: pb.TransactRequest, caller: Caller | None
-    ) -> pb.TransactResponse:
-        """Forward a request that follows ``begin``, and return the leader's response.
-
-        Raises PermissionDenied if a revocation has rolled the transaction back. Otherwise only a
-        commit raises: OutcomeUnknown, or an AuthRefusal, after which the commit may be retried.
-        """
-        commits = request.HasField("commit")
-        if self._older is not None and request.HasField("execute"):
-            try:
-                news = request.connection if request.HasField("connection") else None
-                self._older.check([request.execute.sql], news)
-            except StatementError as error:
-                return pb.TransactResponse(error=values.statement_error(error), open=True)
-        try:
-            answer = await self._call(request, caller, self._timeout_s + self._statements_s)
-        except PeerUnreachable:
-            response = ended()
-        except DqliteError as error:
-            if commits:
-                self._set_open(not isinstance(error, OutcomeUnknown))
-                raise
-            await self.give_up()  # whatever became of the request, the transaction must end
-            if isinstance(error, PermissionDenied):
-                raise
-            response = ended()
-        else:
-            if commits:
-                index = int.from_bytes(answer[:_INDEX_BYTES], "big")
-                await own_write_applied(self._replica, index, self._timeout_s)
-            response = pb.TransactResponse.FromString(answer[_INDEX_BYTES:])
-        self._set_open(response.open)
-        return response
-
-    async def give_up(self) -> None:
-        """Roll back the transaction if it is open, so that other writers need not wait."""
-        if self.open:
-            self._set_open(False)
-            with suppress(DqliteError):  # the leader ends the transaction when another writer waits
-                await self._call(_ROLLBACK, None, _GIVE_UP_S)
-
-    async def _call(
-        self, request: pb.TransactRequest, caller: Caller | None, timeout_s: float
-    ) -> bytes:
-        payload = self._packed(request, caller)
-        return await self._replica.call_member(self._leader_id, STEP, payload, timeout_s)
-
-    def _packed(self, request: pb.TransactRequest, caller: Caller | None) -> bytes:
-        packed: bytes = msgpack.packb([caller, self._number, request.SerializeToString()])
-        return packed

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from sqlalchemy import URL, exc, pool
+from sqlalchemy.dialects import registry
 from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
 import dqlite_py.client
@@ -52,9 +53,7 @@ class DqliteDialect(SQLiteDialect):
     def get_async_dialect_cls(cls, url: URL) -> Any:
         """Return the dialect that ``create_async_engine`` uses for the same URL."""
         del url
-        from dqlite_py.client.sqlalchemy.aio import AsyncDqliteDialect  # it is made of this one
-
-        return AsyncDqliteDialect
+        return registry.load("dqlite.aio")  # by its entry point, because it imports this module
 
     @classmethod
     def get_pool_class(cls, url: URL) -> type[pool.Pool]:
