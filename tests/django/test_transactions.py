@@ -17,10 +17,7 @@ from django.db import IntegrityError, OperationalError, connections, transaction
 from django.test.utils import CaptureQueriesContext  # noqa: E402
 
 from dqlite_py.client.transaction import Transaction  # noqa: E402
-from dqlite_py.django.client import (
-    DatabaseClient,
-    url_of,
-)
+from dqlite_py.django.client import DatabaseClient, url_of  # noqa: E402
 from tests.kit.fake_sql import FakeSql  # noqa: E402
 
 SHOP = {"ENGINE": "dqlite_py.django", "NAME": "shop"}
