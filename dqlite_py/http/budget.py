@@ -1,4 +1,4 @@
-"""A number of bytes that all connections of a server share."""
+"""A memory budget for incomplete requests, shared by all connections of a server."""
 
 from __future__ import annotations
 
@@ -7,39 +7,42 @@ from typing import Final, Protocol
 
 from dqlite_py.loop.askers import ASKER, Client
 
-FREE_UNREAD_BYTES: Final = 16 << 10  # as much as a header may have
+FREE_UNREAD_BYTES: Final = 16 << 10  # the size limit of an HTTP/1.1 header
 
 
 class Holder(Protocol):
-    """An incomplete request that holds bytes."""
+    """An incomplete request that has reserved bytes of a ``RequestMemoryBudget``."""
 
     def give_way(self) -> None:
-        """Be refused, and give back all bytes before this returns."""
+        """Fail the request, and release all of its reserved bytes before returning."""
 
 
 class Budget:
-    """What may be held of incomplete requests, over all connections.
+    """Limits the total memory of incomplete requests across all connections.
 
-    When the budget is used up, the oldest incomplete request is refused, so a client that never
-    finishes its requests cannot block other clients. Tenants' requests are refused first.
+    When the budget is used up, the oldest incomplete request is evicted, so a client that never
+    finishes its requests cannot block other clients. Tenants' requests are evicted first.
     """
 
     __slots__ = ("_holders", "_left_bytes", "_of_tenants")
 
     def __init__(self, size_bytes: int) -> None:
         self._left_bytes = size_bytes
-        self._holders: dict[Holder, None] = {}  # the oldest first
+        self._holders: dict[Holder, None] = {}  # oldest first
         self._of_tenants: dict[Holder, None] = {}
 
     @property
     def left_bytes(self) -> int:
-        """What can still be taken without anybody giving way."""
+        """The number of bytes that can be reserved without evicting a request."""
         return self._left_bytes
 
     def take(self, size_bytes: int, holder: Holder) -> bool:
-        """Reserve bytes (or give back, if negative); return False if ``holder`` itself gives way.
+        """Reserve bytes for ``holder``, evicting older requests if needed.
 
-        Nothing is reserved then, and what it held before is still its own to give back.
+        A negative size releases bytes.
+
+        Returns False if ``holder`` itself is next to be evicted. Nothing is reserved then, and the
+        caller must still release what ``holder`` reserved earlier.
         """
         while size_bytes > self._left_bytes:
             has_other_tenants = len(self._of_tenants) > (holder in self._of_tenants)
@@ -57,15 +60,16 @@ class Budget:
         return True
 
     def forget(self, holder: Holder) -> None:
-        """Take note that ``holder`` holds nothing any more."""
+        """Stop tracking ``holder``, which has released all of its bytes."""
         self._holders.pop(holder, None)
         self._of_tenants.pop(holder, None)
 
 
 class UnreadInput:
-    """Input that no handler has taken yet, such as a body that waits for a password check.
+    """Charges the budget for received bytes that no handler has read yet.
 
-    Small amounts are free. ``give_up`` must end the request or connection that holds the input.
+    An example is a request body that waits for a password check. Small amounts are not charged.
+    ``abort`` must end the request or connection that holds the input.
     """
 
     __slots__ = ("_budget", "_charged_bytes", "_give_up")
@@ -76,7 +80,7 @@ class UnreadInput:
         self._charged_bytes = 0
 
     def set(self, size_bytes: int) -> None:
-        """Record how much is unread now."""
+        """Update the charge to match the number of bytes that are unread now."""
         if size_bytes <= FREE_UNREAD_BYTES:
             size_bytes = 0
         if self._budget is None or size_bytes == self._charged_bytes:
@@ -89,13 +93,13 @@ class UnreadInput:
             self._budget.forget(self)
 
     def give_way(self) -> None:
-        """See ``Holder``."""
+        """Release the reserved bytes and abort the request or connection that holds them."""
         give_up = self._give_up
         self.close()
         if give_up is not None:
             give_up()
 
     def close(self) -> None:
-        """Give everything back, and count nothing from now on."""
+        """Release the reserved bytes, and charge nothing from now on."""
         self.set(0)
         self._budget = self._give_up = None

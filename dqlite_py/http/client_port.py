@@ -1,6 +1,7 @@
-"""Listening for clients: gRPC over HTTP/2 and HTTP/1.1 on one port, with or without TLS.
+"""The client listener: gRPC over HTTP/2 and HTTP/1.1 on one port, with or without TLS.
 
-A connection is counted, then it shakes hands, then its first bytes tell what it speaks.
+A new connection is first counted against the connection limits. Then it completes the TLS
+handshake, if any, and its first bytes select the HTTP version.
 """
 
 from __future__ import annotations
@@ -38,20 +39,22 @@ if TYPE_CHECKING:
 
 BACKLOG = 1024
 TICK_S = 1.0
-CANCEL_S = 1.0  # for handlers to end that are told to
-LAST_BYTES_S = 0.2  # for clients to take what was sent when the server stops
-KEEPALIVE_S = 30  # etcd behaviour: between questions, below HTTP, whether a peer still exists
-FIRST_BYTES_S = 10.0  # for a TLS handshake, and then for saying what is spoken
-SPARE_S = 5.0  # until the event loop's own limit on handshakes, which nobody learns of
-TOLD_APART_BYTES = 4  # "PRI " is no method of HTTP/1.1
-LINE_BYTES = 4096  # of a first line, beyond which it is the business of HTTP/1.1 to refuse it
+CANCEL_S = 1.0  # for cancelled handlers to finish at shutdown
+LAST_BYTES_S = 0.2  # for clients to read pending output at shutdown
+KEEPALIVE_S = 30  # interval of TCP keepalive probes, as in etcd
+FIRST_BYTES_S = 10.0  # for the TLS handshake, and again for the first bytes after it
+# Added to the event loop's own handshake timeout, which fires silently, so that ours fires first.
+SPARE_S = 5.0
+TOLD_APART_BYTES = 4  # "PRI " does not start any HTTP/1.1 request
+LINE_BYTES = 4096  # a longer first line is passed to the HTTP/1.1 server, which rejects it
 
 
 @dataclass(frozen=True, slots=True)
 class Bind:
-    """Where to listen: a port of a host, or (``path``) a unix socket; with ``tls`` encrypted.
+    """One address to listen on: a host and port, or the ``path`` of a Unix socket.
 
-    ``sockets`` that are given listen already, at all addresses of the host that are wanted.
+    With ``tls``, connections are encrypted. If ``sockets`` is given, they are already bound to all
+    addresses of the host and are used instead of new ones.
     """
 
     host: str = ""
@@ -63,7 +66,11 @@ class Bind:
 
 @dataclass(frozen=True, slots=True)
 class PortSetting:
-    """What a client port serves. ``count`` is told why a connection was ended, by a short name."""
+    """The handlers and limits of a client port.
+
+    ``count_event`` receives a short reason, used as a metric label, whenever the server closes a
+    connection or drops a request.
+    """
 
     h2: H2Setting
     count: Callable[[str], None]
@@ -72,7 +79,7 @@ class PortSetting:
 
 
 class ClientPort:
-    """Accepts connections and serves them until it is stopped."""
+    """The server for client traffic: accepts connections and serves them until it is stopped."""
 
     def __init__(self, setting: PortSetting) -> None:
         self.h2 = setting.h2
@@ -82,15 +89,15 @@ class ClientPort:
         self.owner = TaskOwner(lambda error: setting.h2.web_failed("a task", error))
         self.loop = asyncio.get_running_loop()
         self._servers: list[asyncio.Server | Acceptor] = []
-        self._sockets: dict[str, int] = {}  # paths of unix sockets, each with its inode
+        self._sockets: dict[str, int] = {}  # by path
         self._ticking: asyncio.Task[Any] | None = None
         self.leaving = False
 
     async def start(self, binds: Sequence[Bind]) -> list[int]:
-        """Listen at every place; return the ports, which differ if 0 was asked.
+        """Listen on every address and return the bound ports, which the kernel chooses for port 0.
 
-        Raises OSError, with nothing left listening, when a place can not be had; its ``filename``
-        names the place.
+        Raises OSError if an address cannot be bound; its ``filename`` names that address. No
+        listener is left open in that case.
         """
         ports = []
         for bind in binds:
@@ -106,11 +113,12 @@ class ClientPort:
         return ports
 
     async def stop(self, grace_s: float) -> None:
-        """Accept nothing new, let what runs finish for ``grace_s``, then end it.
+        """Stop accepting, give running requests ``grace_s`` to finish, then cancel the rest.
 
-        Finished is a call whose client has been sent its answer, as its windows allowed. Returns
-        at most CANCEL_S and two times LAST_BYTES_S after the grace, whatever clients and handlers
-        do; unix sockets are gone from the file system then (Go's net package, and so etcd).
+        A request has finished when its response has been sent, subject to flow control. Whatever
+        clients and handlers do, this returns at most CANCEL_TIMEOUT_S plus twice
+        FINAL_FLUSH_TIMEOUT_S after the grace period. Unix socket files are removed, as Go's net
+        package and etcd do.
         """
         self.leaving = True
         for server in self._servers:
@@ -129,19 +137,22 @@ class ClientPort:
             connection.abort(Ending.LEAVING)
         if not await _within(LAST_BYTES_S, self.connections.emptied()):
             for connection in self.connections.all():
-                connection.abort(Ending.LEAVING)  # it does not read its last bytes
+                connection.abort(Ending.LEAVING)  # the client does not read its pending output
             await _within(LAST_BYTES_S, self.connections.emptied())
 
     async def _finished(self) -> None:
-        """Wait until nothing runs and everybody has been sent what is answered.
+        """Wait until all handlers have finished and all responses have been sent.
 
-        A connection closes when it has left. What windows hold back outlives the call's task.
+        A draining connection closes only after its last response, which flow control can delay
+        beyond the end of the handler's task.
         """
         await self.owner.ended()
         await self.connections.emptied()
 
     async def _listen(self, bind: Bind) -> list[asyncio.Server | Acceptor]:
-        """Accept in the clear: a connection is counted before it costs a handshake."""
+        """Accept plain TCP even for TLS, so that connection limits apply before a handshake costs
+        CPU.
+        """
 
         def arriving() -> Arriving | Handshake:
             return Arriving(self) if bind.tls is None else Handshake(self, bind.tls)
@@ -172,7 +183,7 @@ class ClientPort:
 
 
 async def _within(limit_s: float, work: Coroutine[Any, Any, None]) -> bool:
-    """Wait for ``work`` at most ``limit_s``; return whether it ended."""
+    """Wait up to ``limit_s`` for ``work``; return whether it finished."""
     try:
         async with asyncio.timeout(limit_s):
             await work
@@ -182,17 +193,19 @@ async def _within(limit_s: float, work: Coroutine[Any, Any, None]) -> bool:
 
 
 def _unlink(path: str, inode: int) -> None:
-    """Remove a unix socket unless another has taken its place."""
+    """Remove a Unix socket file, unless another socket has replaced it."""
     with suppress(FileNotFoundError):
         if os.stat(path).st_ino == inode:
             os.unlink(path)
 
 
 def keep_alive(server: asyncio.Server | Acceptor) -> None:
-    """Let the kernel probe the connections of a listening server, and end those of vanished peers.
+    """Enable TCP keepalive on listening sockets, so that connections of vanished clients are
+    closed.
 
-    HTTP/1.1 has no pings: without this a client that vanished while its watch was silent would be
-    kept for ever. Accepted sockets inherit the options (Linux); unix sockets have no need of them.
+    HTTP/1.1 has no pings, so a client that vanishes during a quiet watch would otherwise keep its
+    connection forever. On Linux, accepted sockets inherit the options. Unix sockets do not need
+    them.
     """
     for one in server.sockets:
         if one.family in (socket.AF_INET, socket.AF_INET6):
@@ -202,20 +215,20 @@ def keep_alive(server: asyncio.Server | Acceptor) -> None:
 
 
 class Speech(Enum):
-    """What a peer's first bytes are."""
+    """The HTTP version that the first bytes of a connection indicate."""
 
     UNCLEAR = 0
     HTTP_1 = 1
     HTTP_2 = 2
-    NONE = 3  # neither: there is no language in which to answer
+    NONE = 3  # no error response is possible
 
 
 def told_apart(first: bytes) -> Speech:
-    """Tell what a peer speaks by what it said first.
+    """Return the HTTP version that the first bytes of a connection indicate.
 
-    What begins as the preface of HTTP/2 is HTTP/2, and broken if it goes on otherwise. A first line
-    without a version is not HTTP, so the connection is closed without a word: that is what RFC 9113
-    section 3.4 wants of an invalid preface, and what etcd does.
+    Bytes that start like the HTTP/2 preface count as HTTP/2, even if the rest is invalid. A first
+    line without an HTTP version is not HTTP, and the connection is closed without a response. RFC
+    9113 section 3.4 requires that for an invalid preface, and etcd does the same.
     """
     known = first[: len(frames.PREFACE)]
     if frames.PREFACE.startswith(known):
@@ -231,7 +244,7 @@ def told_apart(first: bytes) -> Speech:
 
 
 def _agreed(transport: asyncio.Transport) -> Speech | None:
-    """Return the protocol agreed on under TLS (ALPN), which counts whatever the first bytes are."""
+    """Return the protocol negotiated by ALPN, if any. It takes precedence over the first bytes."""
     tls = transport.get_extra_info("ssl_object")
     agreed = tls.selected_alpn_protocol() if tls is not None else None
     if agreed is None:
@@ -240,10 +253,11 @@ def _agreed(transport: asyncio.Transport) -> Speech | None:
 
 
 class Handshake(asyncio.Protocol):
-    """An accepted connection that will be under TLS; it counts from now on.
+    """An accepted connection during its TLS handshake. It already counts against the limits.
 
-    uvloop reads as soon as ``connection_made`` returns, whatever that did to prevent it, and the
-    other side's hello would be lost to ``start_tls``. So the socket is taken from its transport.
+    uvloop starts reading as soon as ``connection_made`` returns, even if reading was paused, so
+    ``start_tls`` would miss the ClientHello. This class therefore takes the socket away from its
+    transport and attaches it to a new one.
     """
 
     asked = False
@@ -256,7 +270,7 @@ class Handshake(asyncio.Protocol):
         self._accepted: socket.socket | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin to shake hands, or close at once if there are too many connections."""
+        """Start the TLS handshake, or close the connection if a connection limit is reached."""
         plain = cast(asyncio.Transport, transport)
         if _admitted(self._port, self, plain):
             descriptor = plain.get_extra_info("socket").fileno()
@@ -266,22 +280,22 @@ class Handshake(asyncio.Protocol):
             self._task.add_done_callback(self._over)
 
     def leave(self) -> None:
-        """Close: nothing is begun."""
+        """Cancel the handshake; no request can be in progress yet."""
         if self._task is not None:
             self._task.cancel()
 
     def abort(self, ending: Ending) -> None:
-        """Close."""
+        """Count the close reason and cancel the handshake."""
         self._port.connections.ended(ending)
         self.leave()
 
     def tick(self, now_s: float) -> None:
-        """Close a connection that does not end its handshake."""
+        """Close the connection if its handshake has taken too long."""
         if now_s - self.idle_since_s > FIRST_BYTES_S:
             self.abort(Ending.SLOW_WRITER)
 
     async def _secure(self, accepted: socket.socket) -> None:
-        with suppress(OSError):  # why a handshake fails, its context tells; only that learns of it
+        with suppress(OSError):  # the TLS context logs why a handshake failed
             await self._port.loop.connect_accepted_socket(
                 lambda: Arriving(self._port, self),
                 accepted,
@@ -291,14 +305,19 @@ class Handshake(asyncio.Protocol):
             self._accepted = None
 
     def _over(self, _task: asyncio.Task[None]) -> None:
-        """Forget a handshake that failed, or was given up before it began."""
+        """Close and unregister the socket if the handshake failed or was cancelled before it
+        started.
+        """
         if self._accepted is not None:
             self._accepted.close()
             self._port.connections.remove(self)
 
 
 class Arriving(asyncio.Protocol):
-    """A connection that has not said yet what it speaks; a ``handshake`` may be behind it."""
+    """Reads the first bytes of a connection and hands it to the HTTP/1.1 or HTTP/2 server.
+
+    ``handshake`` is the completed TLS handshake whose connection slot this protocol takes over.
+    """
 
     asked = False
 
@@ -310,8 +329,8 @@ class Arriving(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Take the connection in, or close it at once if there are too many."""
-        # uvloop's transports have the methods but not the class.
+        """Register the connection, or close it if a connection limit is reached."""
+        # uvloop's transports implement the interface without inheriting from it.
         self._transport = cast(asyncio.Transport, transport)
         if self._handshake is None:
             _admitted(self._port, self, self._transport)
@@ -319,7 +338,7 @@ class Arriving(asyncio.Protocol):
             self._port.connections.replace(self._handshake, self)
 
     def data_received(self, data: bytes) -> None:
-        """Hand the connection to who speaks its protocol, as soon as that is clear."""
+        """Buffer the first bytes, and hand the connection over once they identify the protocol."""
         self._first += data
         transport = self._transport
         assert transport is not None
@@ -331,26 +350,26 @@ class Arriving(asyncio.Protocol):
             self._hand_over(transport, speaks_h2=speech is Speech.HTTP_2)
 
     def eof_received(self) -> bool:
-        """It said nothing that means anything: close."""
+        """Close the connection: the client ended it before its protocol was known."""
         return False
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Forget it."""
+        """Unregister the connection."""
         self._port.connections.remove(self)
 
     def leave(self) -> None:
-        """Close: nothing is begun."""
+        """Close the connection; no request can be in progress yet."""
         if self._transport is not None:
             self._transport.close()
 
     def abort(self, ending: Ending) -> None:
-        """Close."""
+        """Count the close reason and close the connection immediately."""
         self._port.connections.ended(ending)
         if self._transport is not None:
             self._transport.abort()
 
     def tick(self, now_s: float) -> None:
-        """Close a connection that says nothing."""
+        """Close the connection if the client has not identified its protocol in time."""
         if now_s - self.idle_since_s > FIRST_BYTES_S:
             self.abort(Ending.SLOW_WRITER)
 
@@ -383,10 +402,10 @@ class Arriving(asyncio.Protocol):
 
 
 class _Http1:
-    """An HTTP/1.1 connection as the port sees it; its own timers watch the client."""
+    """Adapts an ``Http1Protocol`` to ``ServedConnection``, and observes it for the port."""
 
     def __init__(self, port: ClientPort, secure: bool) -> None:
-        from dqlite_py.http.h1 import Http1Protocol  # most servers meet no such client
+        from dqlite_py.http.h1 import Http1Protocol  # most servers never see HTTP/1.1
 
         self._port = port
         self._ending = False
@@ -406,26 +425,26 @@ class _Http1:
 
     @property
     def idle_since_s(self) -> float | None:
-        """Since when no request has been under way."""
+        """The loop time since which the connection has been idle; None during a request."""
         return self.protocol.idle_since_s
 
     def answered(self, status: int) -> None:
-        """Nothing to do: the handler counts its answers."""
+        """Do nothing: the web handler counts its own responses."""
 
     def cut(self, reason: str) -> None:
-        """Count a client that was cut off."""
+        """Count a client that the server disconnected."""
         self._port.count(reason.replace(" ", "_"))
 
     def closed(self, protocol: Http1Protocol) -> None:
-        """Forget it."""
+        """Unregister the connection."""
         self._port.connections.remove(self)
 
     def leave(self) -> None:
-        """Finish the current answer, then close."""
+        """Finish the current response, then close the connection."""
         self.protocol.drain()
 
     def abort(self, ending: Ending) -> None:
-        """Close at once; the second time without waiting for the last bytes to be taken."""
+        """Close the connection now. A second call also discards output that is still buffered."""
         self._port.connections.ended(ending)
         if self._ending:
             self.protocol.break_off()
@@ -434,11 +453,11 @@ class _Http1:
         self._ending = True
 
     def tick(self, now_s: float) -> None:
-        """Nothing to do."""
+        """Do nothing: ``Http1Protocol`` has its own timers."""
 
 
 def _admitted(port: ClientPort, connection: ServedConnection, transport: asyncio.Transport) -> bool:
-    """Count a new connection, or close it."""
+    """Register a new connection and return True, or close it and return False."""
     if port.leaving:
         transport.abort()
         return False

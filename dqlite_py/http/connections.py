@@ -1,4 +1,4 @@
-"""The connections of a server: how many there are, of whom, what they hold, why they ended."""
+"""Bookkeeping for client connections: limits, eviction, response memory and close reasons."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from dqlite_py.records import dataclass
 
 
 class Ending(Enum):
-    """Why the server ended a connection that kept all rules of the protocol."""
+    """The reason why the server closed a connection that violated no protocol rule.
+
+    The lower-case name is a metric label, and the value is the debug text of the GOAWAY frame.
+    """
 
     SLOW_WRITER = "the rest of a frame did not come"
     SLOW_READER = "nothing of what was sent is read"
@@ -29,52 +32,52 @@ class Ending(Enum):
 
 
 class ServedConnection(Protocol):
-    """What the listener can do with a connection."""
+    """A client connection in any phase, as the listener and the registry see it."""
 
     @property
     def asked(self) -> bool:
-        """Whether the peer has made a request."""
+        """Whether the client has made at least one request."""
 
     @property
     def idle_since_s(self) -> float | None:
-        """Since when nothing has been under way, by the loop's clock; None: something is."""
+        """The loop time since which the connection has been idle; None during a request."""
 
     def leave(self) -> None:
-        """Finish what is begun, then close."""
+        """Finish the requests in progress, then close the connection."""
 
     def abort(self, ending: Ending) -> None:
-        """Close at once."""
+        """Close the connection immediately."""
 
     def tick(self, now_s: float) -> None:
-        """Check the peer's debts."""
+        """Close the connection if the client has exceeded a timeout. Called about once a second."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectionLimits:
-    """How many connections a server keeps.
+    """Limits on the number of client connections and on the memory of their unsent responses.
 
-    One more from an address that has all that it may takes the place of the oldest that has never
-    asked for anything, else of the one that is idle for the longest time: whoever holds
-    connections open for nothing does not shut out others behind the same address. At either
-    limit, the tenant with the most connections loses one before any other client is turned away.
+    At the per-address limit, a new connection replaces the oldest one that has never made a
+    request, or else the one that has been idle longest. So a client that holds unused connections
+    cannot lock out other clients behind the same address. At either connection limit, the tenant
+    with the most connections loses one before any other client is rejected.
     """
 
     connections: int = 10_000
-    connections_of_address: int = 5_000  # an apiserver opens one for each kind of resource
-    unsent_bytes: int = 256 * 1024 * 1024  # of answers whose clients open no window, in sum
-    untaken_bytes: int = 64 * 1024 * 1024  # of them, whole ones: see ``Untaken``
-    # Of the unsent bytes, those of tenants. The largest connection does not count, so that one
+    connections_of_address: int = 5_000  # kube-apiserver opens one per resource type
+    unsent_bytes: int = 256 * 1024 * 1024  # total of responses that wait for flow control
+    untaken_bytes: int = 64 * 1024 * 1024  # the unary part of that; see ``ResponseBackpressure``
+    # The tenants' part of the unsent bytes. Their largest connection is not counted, so that one
     # huge row can be sent.
     tenants_unsent_bytes: int = 32 * 1024 * 1024
 
 
 class _OfAddress:
-    """The connections of one address."""
+    """The connections from one client address."""
 
     __slots__ = ("known", "quiet", "tenants")
 
     def __init__(self) -> None:
-        # Had asked for nothing when they were last looked at, the oldest first, and the others.
+        # ``unused`` connections had made no request when last checked. Oldest first.
         self.quiet: dict[ServedConnection, None] = {}
         self.known: dict[ServedConnection, None] = {}
         self.tenants: ByTenant[ServedConnection] = ByTenant()
@@ -89,9 +92,10 @@ class _OfAddress:
             del self.known[connection]
 
     def count_quiet(self) -> int:
-        """Return how many there are from the oldest that has made no request on.
+        """Return the number of unused connections, which may be an overestimate.
 
-        Each that has asked is moved once, so a flood of connections costs no search.
+        Only the oldest entries are checked, and each moves to ``used`` once, so a flood of
+        connections causes no linear search.
         """
         while self.quiet and (oldest := next(iter(self.quiet))).asked:
             del self.quiet[oldest]
@@ -99,7 +103,7 @@ class _OfAddress:
         return len(self.quiet)
 
     def longest_idle(self) -> ServedConnection | None:
-        """Return who has the least need of its place; None if all are at work."""
+        """Return the best connection to evict, or None if all have a request in progress."""
         if self.count_quiet():
             return next(iter(self.quiet))
         idle = [(since_s, one) for one in self.known if (since_s := one.idle_since_s) is not None]
@@ -107,12 +111,12 @@ class _OfAddress:
 
 
 class Untaken:
-    """Shares ``most_bytes`` of memory for whole answers among the clients that leave any.
+    """Pauses the reads of clients that are slow to receive their unary responses.
 
-    Nobody waits while there is room for all: one answer that is not taken must not keep back the
-    others of its connection, which may be a proxy's with many users. Once there is none, the reads
-    of each client wait that has more than an equal share, until it has taken half of that or until
-    half of the room is free, whoever's answers were taken.
+    All clients share ``max_bytes`` of queued responses. No client is paused below that total,
+    because one stalled response must not delay the others on its connection, which may belong to a
+    proxy with many users. Above the total, each client with more than an equal share is paused. It
+    resumes when its backlog falls to half of its share, or the total to half of ``max_bytes``.
     """
 
     def __init__(self, most_bytes: int) -> None:
@@ -120,10 +124,10 @@ class Untaken:
         self._of_client: dict[Client, int] = {}
         self._behind: dict[Client, None] = {}
         self._sum_bytes = 0
-        self.held_back = 0  # how often clients had to take answers before they were read more
+        self.held_back = 0  # how often a client was paused
 
     def note(self, client: Client, size_bytes: int) -> None:
-        """``client`` leaves so much untaken now; 0 when it is gone."""
+        """Record the size of a client's queued unary responses; pass 0 when it disconnects."""
         known = self._of_client
         before_bytes = known.pop(client, 0)
         if size_bytes:
@@ -147,12 +151,15 @@ class Untaken:
 
 
 class Connections:
-    """The open connections, each with its address. ``count`` is told why connections end."""
+    """Tracks the open client connections and enforces ``ConnectionLimits``.
+
+    ``count`` receives a short reason whenever the server closes a connection or drops a request.
+    """
 
     def __init__(self, limits: ConnectionLimits, count: Callable[[str], None]) -> None:
         self._limits = limits
         self._count = count
-        self._open: dict[ServedConnection, str | None] = {}  # None: it counts for nobody any more
+        self._open: dict[ServedConnection, str | None] = {}  # client address; None once evicted
         self._of_address: dict[str, _OfAddress] = {}
         self._unsent: dict[ServedConnection, int] = {}
         self._unsent_bytes = 0
@@ -162,7 +169,7 @@ class Connections:
         self.untaken = Untaken(limits.untaken_bytes)
         self._tenants_untaken = Untaken(limits.tenants_unsent_bytes // 2)
         self.tenant_turns = TenantTurns()
-        self.received_bytes = 0  # over HTTP/2, as the next, since the start
+        self.received_bytes = 0  # this and the next: HTTP/2 totals since the start
         self.sent_bytes = 0
         self.turns = Turns()
         self._empty = asyncio.Event()
@@ -172,7 +179,7 @@ class Connections:
         return len(self._open)
 
     def admit(self, connection: ServedConnection, address: str) -> Ending | None:
-        """Remember a new connection, or return why there may be no more."""
+        """Register a new connection and return None, or return the reason for rejecting it."""
         if len(self._open) >= self._limits.connections:
             if not self._tenants.total:
                 return Ending.TOO_MANY
@@ -188,7 +195,7 @@ class Connections:
         return None
 
     def _free(self, of_address: _OfAddress) -> bool:
-        """Close one connection of an address; return False if all are needed."""
+        """Close one connection of an address; return False if all of them are in use."""
         of_tenant = of_address.tenants.largest()
         if len(of_tenant) > of_address.count_quiet():
             self._evict_one(of_tenant)
@@ -208,7 +215,7 @@ class Connections:
         victim.abort(Ending.TENANT_EVICTED)
 
     def assign(self, connection: ServedConnection, client: Client, tenant: str) -> None:
-        """Count an open connection as a tenant's from now on."""
+        """Attribute an open connection to a tenant from now on."""
         address = self._open.get(connection)
         if address is None:
             return
@@ -226,7 +233,7 @@ class Connections:
         self._of_address[address].known[connection] = None
 
     def replace(self, old: ServedConnection, new: ServedConnection) -> None:
-        """Let ``new`` go on with what ``old`` began."""
+        """Transfer the slot of ``old`` to ``new``, the next protocol on the same socket."""
         address = self._open.pop(old)
         self._open[new] = address
         if address is not None:
@@ -235,7 +242,7 @@ class Connections:
             of_address.quiet[new] = None
 
     def remove(self, connection: ServedConnection) -> None:
-        """Forget a closed connection."""
+        """Unregister a closed connection."""
         self._set_unsent(connection, 0)
         self._uncount(connection)
         self._tenant_of.pop(connection, None)
@@ -244,7 +251,10 @@ class Connections:
             self._empty.set()
 
     def _uncount(self, connection: ServedConnection) -> None:
-        """Give up a connection's place; it stays in ``_open`` until it is closed."""
+        """Stop counting a connection for its address and tenant.
+
+        It stays in ``_open`` until it closes.
+        """
         address = self._open.get(connection)
         if address is not None:
             self._open[connection] = None
@@ -259,11 +269,13 @@ class Connections:
     def holds(
         self, connection: ServedConnection, unsent_bytes: int, client: Client, untaken_bytes: int
     ) -> None:
-        """Take note of what waits for a connection's windows, ``untaken_bytes`` in whole answers.
+        """Record how many response bytes of a connection wait for flow control, and enforce the
+        limits.
 
-        A client that opens no window makes us hold every answer that it asks for. So its reads
-        may have to wait: see ``Untaken``. When all hold too much in sum, the connection that holds
-        the most is ended. Tenants have smaller limits of their own.
+        ``unary_backlog_bytes`` is the part that belongs to unary responses. A client that never
+        opens its window forces the server to hold every response, so its reads may be paused; see
+        ``ResponseBackpressure``. If the total still exceeds the limit, the connection with the most
+        unsent bytes is closed. Tenants have smaller limits of their own.
         """
         self._set_unsent(connection, unsent_bytes)
         if self._unsent_bytes > self._limits.unsent_bytes:
@@ -273,12 +285,14 @@ class Connections:
         self.note_untaken(client, untaken_bytes)
 
     def note_untaken(self, client: Client, size_bytes: int) -> None:
-        """See ``Untaken.note``."""
+        """Record the size of a client's queued unary responses, which may pause or resume its
+        reads.
+        """
         (self.untaken if client.tenant is None else self._tenants_untaken).note(client, size_bytes)
 
     @property
     def held_back(self) -> int:
-        """How often the reads of a client had to wait until it took its responses."""
+        """How often a client's reads were paused because it was slow to receive its responses."""
         return self.untaken.held_back + self._tenants_untaken.held_back
 
     def _set_unsent(self, connection: ServedConnection, size_bytes: int) -> None:
@@ -299,7 +313,7 @@ class Connections:
 
     @property
     def unsent_bytes(self) -> int:
-        """What is held of answers until their clients take them."""
+        """The total size of the responses that wait for clients to receive them."""
         return self._unsent_bytes
 
     async def emptied(self) -> None:
@@ -307,16 +321,16 @@ class Connections:
         await self._empty.wait()
 
     def ended(self, ending: Ending) -> None:
-        """Count a connection that the server ended, unless it only stops itself."""
+        """Count a connection that the server closed, unless the reason is a shutdown."""
         if ending is not Ending.LEAVING:
             self._count(ending.name.lower())
 
     def broken(self, code: ErrorCode) -> None:
-        """Count a connection that ended because its peer broke a rule."""
+        """Count a connection that was closed because the client violated the HTTP/2 protocol."""
         self._count(code.name.lower())
 
     def cut(self, reason: str) -> None:
-        """Count a request that was given up for its client's slowness."""
+        """Count a request that the server dropped, for example because its body arrived too slowly."""
         self._count(reason)
 
     def all(self) -> list[ServedConnection]:
@@ -325,23 +339,24 @@ class Connections:
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:
-    """Return a client's address, ``unix`` for all at a unix socket."""
+    """Return a client's IP address, or ``unix`` for a client of a Unix socket."""
     peer = transport.get_extra_info("peername")
-    # A socket of IPv6 shows clients of IPv4 in its own notation.
+    # An IPv6 socket reports IPv4 clients as mapped addresses.
     return str(peer[0]).removeprefix("::ffff:") if isinstance(peer, tuple) else "unix"
 
 
 def register_with_tls(protocol: object, transport: asyncio.BaseTransport) -> None:
-    """Hand the transport to its TLS object, if that wants to be able to close the connection."""
+    """Register the transport with its TLS object, which closes it if the client's CA is removed."""
     register = getattr(transport.get_extra_info("ssl_object"), "register_transport", None)
     if register is not None:
         register(protocol, transport)
 
 
 def common_name(certificate: dict[str, Any] | None) -> str | None:
-    """Return the subject's common name in ssl's form of a certificate; of several, the last.
+    """Return the subject's common name from a certificate in the format of ``getpeercert``.
 
-    The last, because Go's reader keeps that one and etcd grants rights by it.
+    If there are several, the last one is returned: Go's parser keeps that one, and etcd authorizes
+    by it.
     """
     found: str | None = None
     for relative in (certificate or {}).get("subject", ()):

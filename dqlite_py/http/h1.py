@@ -1,4 +1,4 @@
-"""HTTP/1.1 for one connection, over h11 (RFC 9110, RFC 9112)."""
+"""The HTTP/1.1 server for one connection, built on h11 (RFC 9110, RFC 9112)."""
 
 from __future__ import annotations
 
@@ -32,39 +32,43 @@ REQUEST_TIMEOUT = 408
 CONTENT_TOO_LARGE = 413
 HEADER_TOO_LARGE = 431
 VERSION_NOT_SUPPORTED = 505
-REST_S = 0.05  # for a body that its client sends right behind the header
+REST_S = 0.05  # for a body that is sent separately, right after the header
 PLAIN_TEXT = "text/plain; charset=utf-8"
 _REQUEST_COST_S = 0.00005  # charged to the tenants' share for reading one request
-_BULK_READ_BYTES = 32 * 1024  # after such a read, a tenant's upload waits for its next turn
+_BULK_READ_BYTES = 32 * 1024  # after a read of this size, a tenant's upload is deferred
 _BULK_READ_COST_S = 0.0005
 
 
 class TaskStarter(Protocol):
-    """Whoever owns the tasks of connections, such as a TaskGroup."""
+    """The owner of the connections' tasks, such as a TaskGroup."""
 
     def create_task(self, coro: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a coroutine that raises nothing but CancelledError."""
+        """Start a task for a coroutine that raises nothing except CancelledError."""
 
 
 class Http1Observer(Protocol):
-    """Is told what happens on HTTP/1.1 connections; none of its methods may raise."""
+    """Receives the events of HTTP/1.1 connections. No method may raise."""
 
     def answered(self, status: int) -> None:
-        """A request was answered to the end, or refused, with this status."""
+        """Called when a complete response or a rejection with this status has been sent."""
 
     def cut(self, reason: str) -> None:
-        """A client was cut off: "slow reader", "slow header", "idle", "slow body"."""
+        """Called when the server disconnects a client.
+
+        ``reason`` is "slow reader", "slow header", "slow body", "idle" or "unread input".
+        """
 
     def closed(self, protocol: Http1Protocol) -> None:
-        """The connection is gone and its handler has ended or is being cancelled."""
+        """Called when the connection is closed and its handler has ended or is being cancelled."""
 
 
 class Http1Protocol(asyncio.Protocol):
-    """Serves one connection with ``handler``, one request after another.
+    """Serves the HTTP/1.1 requests of one connection with ``handler``, one at a time.
 
-    A request is read as the handler asks for it and its answer is sent as fast as the client takes
-    it; requests that were sent ahead wait in bounded buffers. When the client goes, the handler is
-    cancelled. What a handler raises is told to ``report`` with the request's path.
+    The request body is read as the handler consumes it, and the response is sent as fast as the
+    client receives it. Pipelined requests wait in bounded buffers. The handler is cancelled when
+    the client disconnects. An exception from the handler is passed to ``report`` with the request's
+    path.
     """
 
     def __init__(
@@ -84,29 +88,29 @@ class Http1Protocol(asyncio.Protocol):
         self._observer: Http1Observer = observer or _Silence()
         self._connection = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.header_bytes)
         self.asker = Client()
-        self.turns: TenantTurns | None = None  # set by a port that tenants share with others
-        self.budget: Budget | None = None  # of incomplete requests, for input that is unread
-        self.tenant_paths: tuple[str, ...] = ()  # see ``H2Setting``
+        self.turns: TenantTurns | None = None  # set if tenants share the port with other clients
+        self.budget: Budget | None = None  # charged for unread input
+        self.tenant_paths: tuple[str, ...] = ()  # see ``H2Config``
         self._wire: Wire
         self._certificate_name: str | None = None
-        self._client = ""  # its address
+        self._client = ""
         self._task: asyncio.Task[None] | None = None
         self._exchange: Exchange | WholeExchange | None = None
-        self.idle_since_s: float | None = None  # between requests, nothing of the next has come
+        self.idle_since_s: float | None = None  # set while waiting for the next request
         self._served = 0
-        self._knows_h11 = False  # which may hold the next request, once it has been asked
+        self._knows_h11 = False  # if so, h11 may have buffered the next request
         self._idling: asyncio.TimerHandle | None = None
         self._draining = False
         self._giving_up: asyncio.TimerHandle | None = None
 
     @property
     def asked(self) -> bool:
-        """Whether the client has made a request."""
+        """Whether the client has made at least one request."""
         return self._served > 0 or self._exchange is not None
 
-    # --- the owner's side ----------------------------------------------------------------------
+    # --- methods for the owner --------------------------------------------------------------------
     def drain(self) -> None:
-        """End the connection after the request under way; at once if there is none."""
+        """Close the connection after the current request, or immediately if there is none."""
         self._draining = True
         if self._exchange is not None:
             self._exchange.close_after = True
@@ -114,18 +118,18 @@ class Http1Protocol(asyncio.Protocol):
             self._task.cancel()
 
     def close(self) -> None:
-        """End the connection now; a handler is cancelled and its answer broken off."""
+        """Close the connection now, cancelling a running handler and truncating its response."""
         if self._task is not None:
             self._task.cancel()
 
     def break_off(self) -> None:
-        """End the connection though its client has not taken what was sent."""
+        """Close the connection and discard the output that the client has not read."""
         self._wire.abort()
 
     # --- the transport's callbacks -------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin to serve."""
-        # uvloop's transports have the methods but not the class.
+        """Start the task that serves the connection's requests."""
+        # uvloop's transports implement the interface without inheriting from it.
         plain = cast(asyncio.Transport, transport)
         self._wire = Wire(plain, self._limits, self._observer.cut, self.budget)
         self._client = address_of(transport)
@@ -135,7 +139,7 @@ class Http1Protocol(asyncio.Protocol):
         self._task = self._owner.create_task(self._converse())
 
     def data_received(self, data: bytes) -> None:
-        """Take bytes of the client."""
+        """Buffer bytes from the client, and throttle a tenant's large upload."""
         self._wire.received(data)
         tenant = self.asker.tenant
         if len(data) >= _BULK_READ_BYTES and tenant is not None and self.turns is not None:
@@ -147,22 +151,24 @@ class Http1Protocol(asyncio.Protocol):
         return _BULK_READ_COST_S
 
     def eof_received(self) -> bool:
-        """Give an answer under way a moment: many a client just says that it asks no more."""
+        """Give the current response time to finish, because many clients half-close after their
+        request.
+        """
         self._wire.ended()
         loop = asyncio.get_running_loop()
         self._giving_up = loop.call_later(self._limits.half_closed_s, self.close)
         return not self._secure  # TLS has no half-closed connections
 
     def pause_writing(self) -> None:
-        """Make the handler wait."""
+        """Make the handler's writes wait until the transport's buffer drains."""
         self._wire.pause()
 
     def resume_writing(self) -> None:
-        """Let the handler go on."""
+        """Let the handler's writes continue."""
         self._wire.resume()
 
     def connection_lost(self, _error: Exception | None) -> None:
-        """Cancel the handler: nobody is left to hear the answer."""
+        """Cancel the handler and the timers, and notify the observer."""
         self._wire.lost()
         for timer in (self._giving_up, self._idling):
             if timer is not None:
@@ -170,11 +176,12 @@ class Http1Protocol(asyncio.Protocol):
         if self._task is not None:
             self._task.cancel()
         self.asker.on_tenant = None
-        # A flood's reference cycles would stop the loop for long garbage collections.
+        # Break the reference cycle: after a flood of connections, collecting them would stall the
+        # loop.
         observer, self._observer = self._observer, _Silence()
         observer.closed(self)
 
-    # --- the conversation ----------------------------------------------------------------------
+    # --- serving requests -------------------------------------------------------------------------
     async def _converse(self) -> None:
         ASKER.set(self.asker)
         whole = False
@@ -183,7 +190,7 @@ class Http1Protocol(asyncio.Protocol):
                 pass
             whole = True
         except Exception as error:
-            self._report("", error)  # a defect of this package; other connections go on
+            self._report("", error)  # a bug in this package; other connections continue
         finally:
             if whole or self.idle_since_s is not None:
                 self._wire.close()
@@ -191,7 +198,7 @@ class Http1Protocol(asyncio.Protocol):
                 self._wire.abort()
 
     async def _one_request(self) -> bool:
-        """Serve one request; return whether the connection can carry another."""
+        """Serve one request; return whether the connection can be reused."""
         if not (self._knows_h11 and self._connection.trailing_data[0]):
             if not await self._begun():
                 return False
@@ -221,7 +228,7 @@ class Http1Protocol(asyncio.Protocol):
             certificate_name=self._certificate_name,
             client=self._client,
         )
-        # Whoever stands between may have seen another end of a body that has both (RFC 9112, 6.1).
+        # With both headers, a proxy may disagree about where the body ends (RFC 9112 section 6.1).
         is_ambiguous = {"transfer-encoding", "content-length"} <= exchange.request.headers.keys()
         exchange.close_after = self._draining or is_ambiguous
         if not await self._answer(exchange):
@@ -245,7 +252,7 @@ class Http1Protocol(asyncio.Protocol):
             await turns.admit(self.asker.tenant, _REQUEST_COST_S)
 
     async def _whole(self) -> WholeExchange | None:
-        """Return the next request if it needs no h11."""
+        """Return the exchange for the next request if it can be parsed without h11, otherwise None."""
         wire, limits, client = self._wire, self._limits, self._client
         peer = self._secure, self._certificate_name, client
         found = parsed(wire.waiting, limits.header_bytes, *peer)
@@ -273,9 +280,10 @@ class Http1Protocol(asyncio.Protocol):
         return self._connection.our_state is h11.DONE and self._connection.their_state is h11.DONE
 
     async def _next_request(self) -> h11.Request | None:
-        """Return the next request's header; None if there will be none.
+        """Return the header of the next request, or None if the connection is ending.
 
-        Raises h11.RemoteProtocolError, and TimeoutError for a header that is begun but not ended.
+        Raises h11.RemoteProtocolError for an invalid header, and TimeoutError for one that is not
+        completed in time.
         """
         event = self._connection.next_event()
         between = event is h11.NEED_DATA and not self._connection.trailing_data[0]
@@ -283,7 +291,7 @@ class Http1Protocol(asyncio.Protocol):
             return None
         async with asyncio.timeout(self._limits.header_s):
             while event is h11.NEED_DATA:
-                # Most of a body stays in the wire, which counts it against the budget.
+                # Most of a body stays in the transport's buffer, which charges it to the budget.
                 self._connection.receive_data(await self._wire.read(self._limits.header_bytes))
                 event = self._connection.next_event()
         if not isinstance(event, h11.Request):
@@ -295,23 +303,27 @@ class Http1Protocol(asyncio.Protocol):
         return event
 
     async def _begun(self) -> bool:
-        """Return whether another request has begun; cancelled if the client is silent too long."""
+        """Wait for the first byte of the next request; return False if the connection is draining.
+
+        The task is cancelled if the client stays idle for too long.
+        """
         if self._wire.has_input:
             return True
         if self._draining:
             return False
         loop = asyncio.get_running_loop()
         self.idle_since_s = loop.time()
-        if self._idling is None or self._served == 1:  # from now on it may take another time
+        if self._idling is None or self._served == 1:  # the timeout differs after the first request
             self._check_idle()
         await self._wire.readable()
         self.idle_since_s = None
         return True
 
     def _check_idle(self) -> None:
-        """End the connection if its client has been silent too long, else look again by then.
+        """Close the connection if it has been idle for too long, or else schedule the next check.
 
-        One timer is for many requests: each would cost as much as a part of a short answer.
+        One timer serves many requests, because a timer per request would add noticeably to the cost
+        of a short response.
         """
         if self._idling is not None:
             self._idling.cancel()
@@ -328,7 +340,7 @@ class Http1Protocol(asyncio.Protocol):
             self._task.cancel()
 
     async def _answer(self, exchange: Exchange | WholeExchange) -> bool:
-        """Run the handler; return False when the answer had to be broken off."""
+        """Run the handler for one request; return False if the response had to be truncated."""
         path = exchange.request.path
         if self.asker.tenant is None and path.startswith(self.tenant_paths):
             self.asker.set_tenant(UNIDENTIFIED)
@@ -338,7 +350,7 @@ class Http1Protocol(asyncio.Protocol):
                 raise RuntimeError("the handler returned without an answer")
             await exchange.finish()
         except BodyTooLarge as error:
-            exchange.close_after = True  # the rest is not wanted
+            exchange.close_after = True  # the rest of the body is not read
             return await self._instead(exchange, CONTENT_TOO_LARGE, str(error))
         except BodyUnusable as error:
             if error.status == SLOW_BODY:
@@ -354,7 +366,7 @@ class Http1Protocol(asyncio.Protocol):
         if exchange.status:
             if isinstance(exchange, WholeExchange):
                 await exchange.show()
-            self._wire.abort()  # the client must not take what it has for the whole
+            self._wire.abort()  # a truncated response must not look complete
             return False
         await exchange.refuse(status, reason)
         self._observer.answered(status)
@@ -374,13 +386,13 @@ class Http1Protocol(asyncio.Protocol):
 
 class _Silence:
     def answered(self, status: int) -> None:
-        """Tell nobody."""
+        """Ignore the event."""
 
     def cut(self, reason: str) -> None:
-        """Tell nobody."""
+        """Ignore the event."""
 
     def closed(self, protocol: Http1Protocol) -> None:
-        """Tell nobody."""
+        """Ignore the event."""
 
 
 def _header_bytes(request: h11.Request) -> int:
@@ -389,10 +401,11 @@ def _header_bytes(request: h11.Request) -> int:
 
 
 class Wire:
-    """Reads and writes over an asyncio transport whose protocol passes the callbacks on.
+    """Awaitable reads and writes over an asyncio transport, whose protocol forwards its callbacks.
 
-    At most ``read_ahead_bytes`` and one read more are buffered on the way in, ``write_ahead_bytes``
-    and one write more on the way out. ``cut`` is told in a word why a client was cut off.
+    The input buffer holds at most ``read_ahead_bytes`` plus one read, and the output buffer
+    ``write_ahead_bytes`` plus one write. ``on_dropped`` receives the reason when a client is
+    disconnected.
     """
 
     def __init__(
@@ -407,19 +420,19 @@ class Wire:
         self._cut = cut
         self._loop = asyncio.get_running_loop()
         self._inbox = bytearray()
-        self._ended = False  # the client sends no more
+        self._ended = False  # the client has half-closed
         self._lost = asyncio.Event()
         self._readable = asyncio.Event()
         self._reading_paused = self._is_throttled = False
         self._unread = UnreadInput(budget, self._give_up)
         self._writable = asyncio.Event()
         self._writable.set()
-        self._is_full = False  # what the last one says, without a call
+        self._is_full = False  # the negation of ``_writable``, which saves a call
         transport.set_write_buffer_limits(high=limits.write_ahead_bytes)
 
     # --- the transport's callbacks -------------------------------------------------------------
     def received(self, data: bytes) -> None:
-        """Take what the client sent."""
+        """Buffer bytes from the client, and pause reading if the buffer is full."""
         self._inbox += data
         self._readable.set()
         self._unread.set(len(self._inbox))
@@ -432,14 +445,14 @@ class Wire:
         self.abort()
 
     def throttle(self) -> None:
-        """Read nothing more until ``unthrottle``, even if the inbox is emptied."""
+        """Stop reading from the socket until ``unthrottle``, even if the input buffer is empty."""
         self._is_throttled = True
         if not self._reading_paused:
             self._reading_paused = True
             self._transport.pause_reading()
 
     def unthrottle(self) -> None:
-        """Undo ``throttle``."""
+        """Allow reading from the socket again after ``throttle``."""
         self._is_throttled = False
         if len(self._inbox) <= self._limits.read_ahead_bytes:
             self._resume_reading()
@@ -450,12 +463,12 @@ class Wire:
             self._transport.resume_reading()
 
     def ended(self) -> None:
-        """Note that the client sends no more."""
+        """Record that the client will send no more data."""
         self._ended = True
         self._readable.set()
 
     def lost(self) -> None:
-        """Note that the connection is gone."""
+        """Release the buffers of a closed connection, and wake readers and writers."""
         self._lost.set()
         self._unread.close()
         self._cut = _Silence().cut  # the observer refers back to this object
@@ -464,28 +477,31 @@ class Wire:
         self._writable.set()
 
     def pause(self) -> None:
-        """Note that the transport holds more than ``write_ahead_bytes``."""
+        """Make writes wait, because the transport holds more than ``write_ahead_bytes``."""
         self._is_full = True
         self._writable.clear()
 
     def resume(self) -> None:
-        """Note that the transport has room again."""
+        """Let writes continue, because the transport's buffer has drained."""
         self._is_full = False
         self._writable.set()
 
-    # --- for the conversation ------------------------------------------------------------------
+    # --- reading and writing ----------------------------------------------------------------------
     @property
     def has_input(self) -> bool:
-        """Whether ``read`` would return at once."""
+        """Whether ``read`` would return without waiting."""
         return self._ended or bool(self._inbox)
 
     async def readable(self) -> None:
-        """Return once ``read`` would return at once."""
+        """Wait until there is input or the client has half-closed the connection."""
         if not self.has_input:
             await self._readable.wait()
 
     async def read(self, max_bytes: int | None = None) -> bytes:
-        """Return what has come, b"" after the client's last byte."""
+        """Return buffered input, waiting for some if necessary.
+
+        Returns b"" at the end of the stream.
+        """
         await self._readable.wait()
         data = bytes(self._inbox if max_bytes is None else self._inbox[:max_bytes])
         self.drop(len(data))
@@ -493,11 +509,11 @@ class Wire:
 
     @property
     def waiting(self) -> bytearray:
-        """What ``read`` would return; not to be changed."""
+        """The received bytes that have not been consumed. The caller must not modify them."""
         return self._inbox
 
     async def hold(self, size_bytes: int, most_s: float) -> None:
-        """Return when so much is waiting, or no more comes in time."""
+        """Wait until ``size_bytes`` are buffered, the stream ends, or the timeout expires."""
         with suppress(TimeoutError):
             async with asyncio.timeout(most_s):
                 while len(self._inbox) < size_bytes and not self._ended:
@@ -506,7 +522,7 @@ class Wire:
         self._readable.set()
 
     def drop(self, size_bytes: int) -> None:
-        """Take so many bytes of what is waiting as read."""
+        """Remove the first ``size_bytes`` from the input buffer."""
         del self._inbox[:size_bytes]
         self._unread.set(len(self._inbox))
         if not self._ended and not self._inbox:
@@ -515,16 +531,16 @@ class Wire:
             self._resume_reading()
 
     async def write(self, data: bytes) -> None:
-        """Send; return when there is room for more.
+        """Send ``data``, and wait while the output buffer is full.
 
-        A client that takes nothing for ``write_stall_s`` is cut off. Raises CancelledError when
-        the connection has gone: the handler is being cancelled for that, and a task of its own
-        must not turn it into an error before it is told.
+        A client that reads nothing for ``write_stall_timeout_s`` is disconnected. Raises
+        CancelledError if the connection is closed: the handler is about to be cancelled anyway, and
+        one of its subtasks must not report an error first.
         """
         if self._lost.is_set():
             raise asyncio.CancelledError
         self._transport.write(data)
-        if not self._is_full:  # as nearly always
+        if not self._is_full:  # the common case
             return
         while not self._writable.is_set():
             before = self._transport.get_write_buffer_size()
@@ -540,18 +556,18 @@ class Wire:
             raise asyncio.CancelledError
 
     async def linger(self, *, unread: bool) -> None:
-        """Let the client read what was sent though it may still be sending itself.
+        """Half-close and discard input for a short time, so that the client can read the response.
 
-        Closing with something ``unread`` would make the kernel answer it with a reset, which
-        destroys answers under way. Without half-closed connections, as under TLS, the client is
-        waited for only then.
+        Closing a socket with ``unread`` input makes the kernel send a reset, which destroys
+        responses in flight. Where half-closing is impossible, as with TLS, this waits only if there
+        is unread input.
         """
         if self._ended:
             return
         if self._transport.can_write_eof():
             try:
                 self._transport.write_eof()
-            except OSError:  # the client is gone already, which the loop has not told yet
+            except OSError:  # the client is gone, and the loop has not reported it yet
                 return
         elif not unread:
             return
@@ -563,13 +579,18 @@ class Wire:
             return
 
     def close(self) -> None:
-        """Close once all is sent; a client that takes nothing meanwhile is cut off."""
+        """Close the connection once all output is sent.
+
+        A client that stops reading is disconnected.
+        """
         if not self._lost.is_set():
             self._transport.close()
             self._watch_closing(self._transport.get_write_buffer_size())
 
     def abort(self) -> None:
-        """Close at once; what was not sent is dropped, so a cut answer does not look whole."""
+        """Close the connection and discard unsent output, so a truncated response does not look
+        complete.
+        """
         self._transport.abort()
 
     def _watch_closing(self, unsent_bytes: int) -> None:
@@ -587,11 +608,11 @@ class Wire:
 
 
 class Body:
-    """What a request carries, piece by piece; an asynchronous iterator.
+    """An asynchronous iterator over the chunks of an HTTP/1.1 request body.
 
-    The client is asked to go on (100 Continue) when somebody first wants the body. Until the
-    answer has begun the client may keep the reader waiting for ``body_s``, which grows again with
-    what it sends; from then on it is a conversation, in which a client may be silent.
+    It sends "100 Continue" when the body is first read. Until the response starts, the client may
+    stall for ``body_timeout_s``, an allowance that received bytes replenish. After that the
+    exchange is a bidirectional stream, and the client may be silent indefinitely.
     """
 
     def __init__(self, connection: h11.Connection, wire: Wire, limits: Http1Limits) -> None:
@@ -599,7 +620,7 @@ class Body:
         self._wire = wire
         self._limits = limits
         self.patience = Patience(limits.body_s, limits.body_bytes_per_s)
-        self.unusable = False  # what follows on the connection means nothing
+        self.unusable = False  # if so, further input on the connection cannot be parsed
 
     def __aiter__(self) -> Body:
         return self
@@ -622,7 +643,9 @@ class Body:
         raise StopAsyncIteration
 
     async def skip(self) -> bool:
-        """Read what is left; return False if that is not worth while, or fails."""
+        """Read and discard the rest of the body; return False if it is too large, too slow or
+        invalid.
+        """
         skipped_bytes = 0
         try:
             async with asyncio.timeout(self._limits.body_s):
@@ -643,7 +666,7 @@ class Body:
 
 
 class Exchange:
-    """One request and its answer; the ``WebResponse`` that handlers see."""
+    """One HTTP/1.1 request parsed by h11, and the ``WebResponse`` through which it is served."""
 
     def __init__(
         self,
@@ -660,8 +683,8 @@ class Exchange:
         self._wire = wire
         self._body = body
         self._is_head = request.method == b"HEAD"
-        self.close_after = False  # say so in the answer, and do so
-        self.status = 0  # of the answer, 0 before it has begun
+        self.close_after = False  # send "connection: close", and close after the response
+        self.status = 0  # 0 until the response has started
         path, query = _target(request)
         self.request = WebRequest(
             method=request.method.decode("ascii"),
@@ -674,19 +697,19 @@ class Exchange:
             client=client,
         )
 
-    # --- the answer ----------------------------------------------------------------------------
+    # --- the response -----------------------------------------------------------------------------
     async def start(
         self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None
     ) -> None:
-        """Send status and headers; see ``WebResponse``."""
+        """Send the response's status and headers; see ``WebResponse``."""
         assert not self.status, "an answer starts once"
         fields = [*headers, ("date", formatdate(usegmt=True))]
         if body_bytes is not None:
             fields.append(("content-length", str(body_bytes)))
         else:
             fields.append(UNBUFFERED)
-        # A client that waits to be told to send its body is not told any more: it may send it
-        # or not, so the next request could not be told from the body.
+        # A client that waits for "100 Continue" will not get it now. It may or may not send its
+        # body, so the start of the next request would be ambiguous.
         if self._connection.they_are_waiting_for_100_continue:
             self.close_after = True
         if self.close_after or self._body.unusable:
@@ -700,17 +723,20 @@ class Exchange:
         await self._wire.write(data or b"")
 
     async def write(self, data: bytes) -> None:
-        """Send a piece of the body; return when there is room for more."""
+        """Send a chunk of the response body, waiting while the output buffer is full."""
         assert self.status, "an answer starts before its body"
         if data and not self._is_head:
             await self._wire.write(self._connection.send(h11.Data(data=data)) or b"")
 
     async def finish(self) -> None:
-        """End the answer; h11.LocalProtocolError if it has another length than it said."""
+        """End the response.
+
+        Raises h11.LocalProtocolError if its length differs from content-length.
+        """
         await self._wire.write(self._connection.send(h11.EndOfMessage()) or b"")
 
     async def refuse(self, status: int, reason: str) -> None:
-        """Answer with a short text, to the end."""
+        """Send a complete plain-text error response."""
         text = f"{reason}\n".encode()
         await self.start(status, [("content-type", PLAIN_TEXT)], body_bytes=len(text))
         await self.write(text)
@@ -718,7 +744,7 @@ class Exchange:
 
 
 def refusal(connection: h11.Connection, status: int, reason: str) -> bytes:
-    """Return an answer to what is not a request, b"" if an answer has begun already."""
+    """Return the encoded error response to an invalid request, or b"" if a response has started."""
     if connection.our_state not in {h11.IDLE, h11.SEND_RESPONSE}:
         return b""
     body = f"{reason}\n".encode()
@@ -740,7 +766,7 @@ def _reason(status: int) -> str:
     try:
         return HTTPStatus(status).phrase
     except ValueError:
-        return ""  # a status that nobody has named is legal
+        return ""  # unregistered status codes are valid
 
 
 def _target(request: h11.Request) -> tuple[str, str]:

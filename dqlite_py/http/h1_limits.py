@@ -1,4 +1,4 @@
-"""What HTTP/1.1 connections may take: known from the start, while ``h1`` waits for the first."""
+"""Limits of HTTP/1.1 connections. They are separate so that ``h1`` can be imported lazily."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from dqlite_py.records import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Http1Limits:
-    """What one HTTP/1.1 connection may take; none of it is for ever."""
+    """Size limits and timeouts of one HTTP/1.1 connection."""
 
     header_bytes: int = 16 * 1024  # request line and headers together
-    header_s: float = 10.0  # for a request's header to be complete once it has begun
-    idle_s: float = 75.0  # between two requests; a connection's first has only ``header_s``
-    body_s: float = 10.0  # how long a body may keep a handler waiting before the answer begins...
-    body_bytes_per_s: int = 1024  # ...each byte that comes earns time at this rate
-    read_ahead_bytes: int = 64 * 1024  # taken from the client before the handler asks
-    skip_bytes: int = 64 * 1024  # of a body nobody read: more of it ends the connection
-    write_ahead_bytes: int = 64 * 1024  # sent to a slow client before the handler waits
-    write_stall_s: float = 30.0  # a client that takes nothing for so long is cut off
-    half_closed_s: float = 5.0  # for the answer once the client sends no more
-    linger_s: float = 1.0  # so that a refused client can read why
+    header_s: float = 10.0  # from the first byte of a header to its end
+    idle_s: float = 75.0  # between requests; the first request gets ``header_timeout_s``
+    body_s: float = 10.0  # how long a body may stall before the response starts
+    body_bytes_per_s: int = 1024  # received bytes extend the body timeout at this rate
+    read_ahead_bytes: int = 64 * 1024  # buffered before the handler reads
+    skip_bytes: int = 64 * 1024  # a larger unread body closes the connection
+    write_ahead_bytes: int = 64 * 1024  # buffered for a slow client before the handler waits
+    write_stall_s: float = 30.0  # a client that reads nothing for this long is disconnected
+    half_closed_s: float = 5.0  # to finish the response after the client half-closes
+    linger_s: float = 1.0  # lets a rejected client read the error response

@@ -1,4 +1,4 @@
-"""One HTTP/2 connection on asyncio: bytes to the state machine, requests to calls."""
+"""The asyncio protocol of one HTTP/2 connection: drives the state machine and starts handlers."""
 
 from __future__ import annotations
 
@@ -25,43 +25,43 @@ from dqlite_py.records import dataclass
 
 LEAVING_PING = b"leaving!"
 ALIVE_PING = b"alive?\x00\x00"
-CONTROL_BYTES = 256 * 1024  # written and not yet taken by the peer, beyond which we stop reading
-WRITE_AHEAD_BYTES = 64 * 1024  # written and not yet taken, beyond which data waits
-TURN_BYTES = 64 * 1024  # of one peer, before others have theirs: what comes together costs less
-SUSPECT_BYTES = 1024  # of one that is under suspicion, or whose streams wait to begin
-STEP_BYTES = 4 * 1024  # after which suspicion is looked for
-TENANT_BYTES = 2 * 1024  # of a tenant, while other clients are active
+CONTROL_BYTES = 256 * 1024  # of output that the peer has not read
+WRITE_AHEAD_BYTES = 64 * 1024  # of unread output, beyond which response data stays queued
+TURN_BYTES = 64 * 1024  # of input per time slice; larger slices batch better
+SUSPECT_BYTES = 1024  # for a throttled peer, or one whose handlers wait to start
+STEP_BYTES = 4 * 1024  # within a slice, throttling is checked at this interval
+TENANT_BYTES = 2 * 1024  # while other clients are active
 LINGER_S = 1.0
-LINGER_BYTES = 1024 * 1024  # of what a peer still sends when all has been said
+LINGER_BYTES = 1024 * 1024  # of input that is discarded while closing
 
 
 @dataclass(frozen=True, slots=True)
 class H2Times:
-    """How long a peer may keep us waiting."""
+    """The timeouts of an HTTP/2 connection."""
 
-    settle_s: float = 10.0  # until its preface and first SETTINGS
-    frame_s: float = 30.0  # for the rest of a frame or header block that it began
-    stalled_s: float = 60.0  # for taking any of what we send, and what is left at the end
-    ping_interval_s: float = 7_200.0  # etcd behaviour: idle peers are asked for a sign of life
+    settle_s: float = 10.0  # for the preface and the first SETTINGS frame
+    frame_s: float = 30.0  # for the rest of a started frame or header block
+    stalled_s: float = 60.0  # for a peer that reads no output, also while closing
+    ping_interval_s: float = 7_200.0  # idle peers are pinged at this interval, as in etcd
     ping_timeout_s: float = 20.0
-    body_s: float = 10.0  # for the body of a request that is not gRPC, until its answer begins...
-    body_bytes_per_s: int = 1024  # ...each byte that comes earns time at this rate
+    body_s: float = 10.0  # for a non-gRPC body, until the response starts
+    body_bytes_per_s: int = 1024  # received bytes extend the body timeout at this rate
 
 
 @dataclass(frozen=True, slots=True)
 class H2Setting:
-    """What all HTTP/2 connections of a server share."""
+    """The handlers and limits that all HTTP/2 connections of a server share."""
 
     grpc: GrpcService
     web: WebHandler
     web_failed: Callable[[str, BaseException], None]
     limits: H2Limits = field(default_factory=H2Limits)
     times: H2Times = field(default_factory=H2Times)
-    tenant_paths: tuple[str, ...] = ()  # prefixes; such a request makes its connection a tenant's
+    tenant_paths: tuple[str, ...] = ()  # prefixes that mark a connection as a tenant's
 
 
 class H2Protocol(asyncio.Protocol):
-    """Serves one connection. The listener hands over the transport and the first bytes."""
+    """Serves one HTTP/2 connection. The listener hands over the transport and the first bytes."""
 
     def __init__(
         self,
@@ -83,40 +83,40 @@ class H2Protocol(asyncio.Protocol):
         self.secure = secure
         self.certificate_name = certificate_name
         self.address = address  # the client's
-        self._heard_s = now_s = self.loop.time()  # when the peer last said anything
+        self._heard_s = now_s = self.loop.time()
         self.connection = Connection(setting.limits, self, now_s)
         self._sender = self.connection.sender
         self._transport: asyncio.Transport | None = None
         self._flushing = self._leaving = False
-        self._in_turn = self._wrote = False  # in a turn, at whose end all that it wrote leaves
-        self._lingering: Lingering | None = None  # all has been said
-        self._counted = False  # why it ends is counted already
-        self._hangs_up = False  # the peer, or we on it without waiting
+        self._in_turn = self._wrote = False  # output of a time slice is flushed at its end
+        self._lingering: Lingering | None = None  # set once all output is written
+        self._counted = False
+        self._hangs_up = False  # the peer has closed, or its slot is needed now
         self._reading = True
-        self._repeats = False  # calls that may be answered at once
-        self._unread, self._unread_at = b"", 0  # what waits for its turn, and where that begins
+        self._repeats = False  # the client has called a method with a fast path
+        self._unread, self._unread_at = b"", 0  # unprocessed input, and the offset in it
         self._stalled_since_s: float | None = None
-        self._stalled_bytes = 0  # that it had still to take then
+        self._stalled_bytes = 0  # the size of the output buffer at that time
         self._closing_since_s: float | None = None
-        self._holds = False  # something that waits for the client's windows
+        self._holds = False  # response data waits for flow control
         self._pinged_s: float | None = None
 
-    # --- from asyncio ---
+    # --- callbacks from asyncio -------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin with our settings."""
+        """Send the server's SETTINGS frame."""
         self._transport = cast(asyncio.Transport, transport)
         self.asker.on_tenant = partial(self._connections.assign, self, self.asker)
-        # Under TLS asyncio's own limit is higher than CONTROL_BYTES: reading would be paused
-        # where writing is not, and who resumes the one resumes the other.
+        # With TLS, asyncio's default limit is above PAUSE_READING_BUFFER_BYTES. Reading could then
+        # be paused while writing is not, and only ``resume_writing`` resumes reading.
         self._transport.set_write_buffer_limits(high=WRITE_AHEAD_BYTES)
         self.wrote()
 
     def data_received(self, data: bytes) -> None:
-        """Feed the state machine and send what it answers.
+        """Feed received bytes to the state machine, and send its output.
 
-        What one read brings can be a thousand small requests: the others would wait for all of
-        them, so it is fed in turns.
+        One read can contain a thousand small requests. It is processed in time slices, so that
+        other connections do not wait for all of them.
         """
         self._connections.received_bytes += len(data)
         if self._lingering is not None:
@@ -152,7 +152,9 @@ class H2Protocol(asyncio.Protocol):
         turns.charge(perf_counter() - began_s)
 
     def _take_tenant_turn(self, tenant: str) -> float:
-        """Take one turn and queue for the next if input remains; return the seconds it took."""
+        """Process one slice of a tenant's input and queue the rest; return the seconds that it
+        took.
+        """
         began_s, turns = perf_counter(), self._tenant_turns
         self._turn_bytes = TENANT_BYTES if turns.is_contended(self.loop.time()) else TURN_BYTES
         turns.backlogged.discard(self)
@@ -167,7 +169,7 @@ class H2Protocol(asyncio.Protocol):
         return perf_counter() - began_s
 
     def _answers_at_once(self, data: bytes) -> bool:
-        """Whether ``data`` was a call that needs no turn of its own."""
+        """Serve ``data`` on the gRPC fast path if possible; return whether it was served."""
         ASKER.set(self.asker)
         now_s = self.loop.time()
         if not whole.answer(self, self._setting.grpc, data, now_s, self._write):
@@ -179,11 +181,11 @@ class H2Protocol(asyncio.Protocol):
 
     @property
     def suspect(self) -> bool:
-        """Whether the peer has used up a good part of what it may do to no purpose."""
+        """Whether the peer is using up a flood limit, and gets less processing time."""
         return bool(self.connection.strained) and self.connection.suspect(self.loop.time())
 
     def take_turn(self) -> bool:
-        """Handle some of what came; return whether more waits for another turn."""
+        """Process one time slice of the received input; return whether more input remains."""
         ASKER.set(self.asker)
         self._heard_s = now_s = self.loop.time()
         self._pinged_s = None
@@ -209,23 +211,26 @@ class H2Protocol(asyncio.Protocol):
         return more
 
     def eof_received(self) -> bool:
-        """The client will not send anything more, so it cannot end a request: close.
+        """Close the connection, because a client that sends nothing more cannot complete requests.
 
-        Its calls end now: closing may take long if it does not read what is on its way.
+        Its calls are cancelled now, because closing can take long if the client does not read the
+        pending output.
         """
         self._hangs_up = True
         self.connection.fail(ErrorCode.NO_ERROR, "the client sends no more")
         return False
 
     def pause_writing(self) -> None:
-        """Hold data back; stop reading too once the peer only asks and never listens."""
+        """Keep response data queued while the transport's buffer is full, and start the stall
+        timeout.
+        """
         self._sender.room = False
         self._stalled_since_s = self.loop.time()
         if self._transport is not None:
             self._stalled_bytes = self._transport.get_write_buffer_size()
 
     def resume_writing(self) -> None:
-        """Send what was held back."""
+        """Send the queued response data, and resume reading."""
         self._sender.room = True
         self._stalled_since_s = None
         if not self._unread:
@@ -234,7 +239,7 @@ class H2Protocol(asyncio.Protocol):
         self._flush()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Cancel every call."""
+        """Cancel every call and unregister the connection."""
         self._transport = None
         if self._lingering is not None:
             self._lingering.over()
@@ -243,23 +248,25 @@ class H2Protocol(asyncio.Protocol):
         self.connection.take()
         self._connections.note_untaken(self.asker, 0)
         self.asker.on_tenant = None
-        if not self.asked:  # the garbage of a flood would stop the loop for long collections
+        if not self.asked:  # after a flood, collecting the cycles would stall the loop
             self.connection.release()
 
-    # --- from the listener ---
+    # --- methods for the listener (``ServedConnection``) ------------------------------------------
 
     @property
     def asked(self) -> bool:
-        """Whether the client has made a request."""
+        """Whether the client has made at least one request."""
         return self.connection.last_stream_id > 0
 
     @property
     def idle_since_s(self) -> float | None:
-        """When the client was last heard; None while a request is under way."""
+        """The loop time of the client's last input; None while a request is in progress."""
         return None if self.connection.streams else self._heard_s
 
     def leave(self) -> None:
-        """Begin a graceful end: no new streams, the present ones are finished (RFC 9113, 6.8)."""
+        """Start a graceful shutdown: finish the open streams and accept no more (RFC 9113 section
+        6.8).
+        """
         if self._leaving or self.connection.dead:
             return
         self._leaving = True
@@ -268,28 +275,33 @@ class H2Protocol(asyncio.Protocol):
         self.wrote()
 
     def abort(self, ending: Ending) -> None:
-        """End now, saying why; the second time without a word."""
+        """Close the connection now, with ``reason`` in its GOAWAY frame.
+
+        A second call aborts the socket.
+        """
         if self.connection.dead:
             if self._transport is not None:
                 self._transport.abort()
             return
         self._connections.ended(ending)
         self._counted = True
-        # Its place is needed at once. If it is idle, nothing of it can be unread.
+        # An evicted connection does not linger: its slot is needed now, and an idle one has no
+        # unread input.
         self._hangs_up = ending in (Ending.MADE_ROOM, Ending.TENANT_EVICTED)
         blameless = self._hangs_up or ending is Ending.LEAVING
         code = ErrorCode.NO_ERROR if blameless else ErrorCode.ENHANCE_YOUR_CALM
         self.connection.fail(code, ending.value)
 
     def tick(self, now_s: float) -> None:
-        """Check what a peer owes us; called every second or so."""
+        """Enforce the ``H2Timeouts`` and send keepalive pings. Called about once a second."""
         times, connection, transport = self._setting.times, self.connection, self._transport
         if transport is None or (self._lingering is not None and not transport.is_closing()):
             return
         since_s = connection.owes_since_s
         if transport.is_closing():
             self._tick_closing(transport, now_s)
-        elif self._stalled_since_s is not None:  # what it owes us then, we do not read
+        # Reading may be paused, so input timeouts do not apply.
+        elif self._stalled_since_s is not None:
             self._tick_stalled(transport, self._stalled_since_s, now_s)
         elif since_s is not None:
             if now_s - since_s > (times.frame_s if connection.settled else times.settle_s):
@@ -305,23 +317,23 @@ class H2Protocol(asyncio.Protocol):
 
     def _tick_stalled(self, transport: asyncio.Transport, since_s: float, now_s: float) -> None:
         unsent_bytes = transport.get_write_buffer_size()
-        if unsent_bytes < self._stalled_bytes:  # it reads, however slowly
+        if unsent_bytes < self._stalled_bytes:  # the peer reads, however slowly
             self._stalled_since_s, self._stalled_bytes = now_s, unsent_bytes
         elif now_s - since_s > self._setting.times.stalled_s:
             self._connections.ended(Ending.SLOW_READER)
-            transport.abort()  # it would not read a GOAWAY either
+            transport.abort()  # the peer would not read a GOAWAY either
 
     def _tick_closing(self, transport: asyncio.Transport, now_s: float) -> None:
-        """A transport closes when all is sent, so a peer that does not read could keep it."""
+        """Abort a closing transport that stays open because the peer does not read the last output."""
         if self._closing_since_s is None:
             self._closing_since_s = now_s
         elif now_s - self._closing_since_s > self._setting.times.stalled_s:
             transport.abort()
 
-    # --- from the state machine ---
+    # --- events from the state machine (``H2EventHandler``) ---------------------------------------
 
     def request(self, stream: Stream) -> None:
-        """Make a call of a request."""
+        """Create the gRPC call or the web call for a new request."""
         head, setting = stream.head, self._setting
         call_head: CallHead | None = head.read_as
         if call_head is None:
@@ -349,26 +361,29 @@ class H2Protocol(asyncio.Protocol):
         call.begin(ended=stream.ended_there)
 
     def reset(self, stream: Stream, code: int) -> None:
-        """Tell the call."""
+        """Cancel the call of a stream that was reset."""
         call: GrpcCall | H2WebCall | None = stream.call
         stream.call = None
-        if call is not None and self.connection.dead:  # there may be thousands
+        if call is not None and self.connection.dead:  # paced: there may be thousands
             self.owner.portions.do(self.asker, partial(call.reset, code))
         elif call is not None:
             call.reset(code)
-        self.wrote()  # nothing, but less waits to be sent now
+        self.wrote()  # nothing to write, but the count of unsent bytes must be updated
 
     def pong(self, payload: bytes) -> None:
-        """All streams that the client began before our first GOAWAY have arrived by now."""
+        """Send the final GOAWAY once the shutdown ping is acknowledged.
+
+        All streams that the client opened before it saw the first GOAWAY have arrived by then.
+        """
         if payload == LEAVING_PING and self._leaving:
             for stream in list(self.connection.streams.values()):
                 if isinstance(stream.call, BidiCall) and not stream.call.started:
-                    stream.call.stopped()  # there is nothing to finish
+                    stream.call.stopped()  # its handler never started
             self.connection.leave()
             self.wrote()
 
     def broken(self, code: ErrorCode, reason: str) -> None:
-        """Send the GOAWAY and close."""
+        """Write the GOAWAY frame and close the connection."""
         if code is not ErrorCode.NO_ERROR and not self._counted:
             self._connections.broken(code)
         if self._transport is not None and self._lingering is None:
@@ -376,7 +391,7 @@ class H2Protocol(asyncio.Protocol):
             self._say_no_more(self._transport)
 
     def _say_no_more(self, transport: asyncio.Transport) -> None:
-        """Close, having written everything."""
+        """Close the connection once its output is written, lingering first where that is useful."""
         if self._hangs_up or transport.is_closing():
             transport.close()
         else:
@@ -384,13 +399,16 @@ class H2Protocol(asyncio.Protocol):
             self._resume_reading()
 
     def cut(self, reason: str) -> None:
-        """Count a request that was given up."""
+        """Count a request that the server dropped."""
         self._connections.cut(reason)
 
     # --- writing ---
 
     def wrote(self) -> None:
-        """Send soon: all that this turn of the loop produces goes into one write."""
+        """Write pending output soon.
+
+        All output of one event loop iteration goes into a single write.
+        """
         if self._in_turn:
             self._wrote = True
         elif not self._flushing:
@@ -408,7 +426,7 @@ class H2Protocol(asyncio.Protocol):
             transport.write(out)
         if sender.waiting and sender.can_pump:
             connection.pump()
-            self.wrote()  # in the next turn of the loop: the others have theirs in between
+            self.wrote()  # continue in the next iteration, after other connections
         if sender.held_bytes or self._holds:
             self._holds = sender.held_bytes > 0
             self._connections.holds(self, sender.held_bytes, self.asker, sender.untaken_bytes)
@@ -434,18 +452,18 @@ class H2Protocol(asyncio.Protocol):
             transport.resume_reading()
 
     def _close_when_left(self) -> None:
-        """Close once the client knows that we leave and nothing is left to serve."""
+        """Close the idle connection if the final GOAWAY has been sent."""
         if self.connection.refusing and self._transport is not None:
             self._hangs_up = not self._transport.can_write_eof()
             self._say_no_more(self._transport)
 
 
 class Lingering:
-    """Closes a connection on which everything has been written, once the peer has heard it.
+    """Delays the close of a connection until the peer has had time to read the last output.
 
-    Closing while bytes of the peer are unread would make the kernel answer them with a reset, which
-    destroys what is under way. So what comes is read to nowhere until the peer closes too, for
-    LINGER_S and LINGER_BYTES at most.
+    Closing a socket with unread input makes the kernel send a reset, which destroys output in
+    flight. So input is discarded until the peer closes too, for at most LINGER_S and
+    MAX_LINGER_BYTES.
     """
 
     def __init__(self, transport: asyncio.Transport) -> None:
@@ -454,17 +472,17 @@ class Lingering:
         if transport.can_write_eof():  # TLS has no half-closed connections
             try:
                 transport.write_eof()
-            except OSError:  # the peer is gone already, which the loop has not told yet
+            except OSError:  # the peer is gone, and the loop has not reported it yet
                 transport.abort()
         loop = asyncio.get_running_loop()
         self._patience = loop.call_later(LINGER_S, transport.close)
 
     def heard(self, size_bytes: int) -> None:
-        """Take note of bytes that came."""
+        """Count discarded input, and abort the connection if there is too much."""
         self._heard_bytes += size_bytes
         if self._heard_bytes > LINGER_BYTES:
             self._transport.abort()
 
     def over(self) -> None:
-        """The connection is gone."""
+        """Cancel the linger timer."""
         self._patience.cancel()

@@ -1,4 +1,4 @@
-"""A request over HTTP/2 that is not gRPC: JSON and pages, which curl asks for under TLS."""
+"""Non-gRPC requests over HTTP/2, such as the JSON and page requests that curl makes with TLS."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from dqlite_py.http.web import (
 )
 
 QUEUE_BYTES = 64 * 1024
-WHOLE_BYTES = 1024  # of a body that takes nothing of the budget: no more than a head has
-REST_BYTES = 64 * 1024  # of a body whose answer is ready
+WHOLE_BYTES = 1024  # a complete body up to this size is not charged to the budget
+REST_BYTES = 64 * 1024  # of an unread body, after the response is ready
 REST_S = 1.0
 
 
 class WebHost(Protocol):
-    """The connection's owner, as a request sees it."""
+    """The parts of ``H2Protocol`` that a non-gRPC request uses."""
 
     connection: Connection
     owner: TaskOwner
@@ -41,14 +41,14 @@ class WebHost(Protocol):
     address: str
 
     def wrote(self) -> None:
-        """The connection has something to send: do it soon."""
+        """Write the connection's pending output to the socket soon."""
 
     def cut(self, reason: str) -> None:
-        """Count a request that was given up, by a short name."""
+        """Count a request that the server dropped, with a short reason as the metric label."""
 
 
 class H2WebCall:
-    """Runs a WebHandler on a stream; it is the handler's WebResponse too."""
+    """Runs a ``WebHandler`` on an HTTP/2 stream, and serves as the handler's ``WebResponse``."""
 
     def __init__(
         self,
@@ -64,8 +64,8 @@ class H2WebCall:
         self._handler = handler
         self._failed = failed
         self._budget = budget
-        self._patience = patience  # with a body that does not come
-        self._chunks = bytearray()  # one, however small the pieces that come
+        self._patience = patience
+        self._chunks = bytearray()  # a single buffer, so tiny frames add no overhead
         self._unread = UnreadInput(budget, self._give_up)
         self._client_done = False
         self._arrived: asyncio.Future[None] | None = None
@@ -73,19 +73,22 @@ class H2WebCall:
         self._started = False
         self._head_only = stream.head.method == b"HEAD"
         self._over = False
-        self._left_bytes = -1  # of an answer whose length is known
+        self._left_bytes = -1  # of the response body, if its length is known
         self._task: asyncio.Task[Any] | None = None
 
     def begin(self, *, ended: bool) -> None:
-        """Start the handler."""
+        """Start the handler's task. ``ended`` means that the request has no body."""
         self._client_done = ended
         self._task = self._host.owner.create_task(self._run())
         self._task.add_done_callback(self._ended)
 
-    # --- from the connection ---
+    # --- events from the connection ---------------------------------------------------------------
 
     def body(self, data: bytes, *, ended: bool) -> None:
-        """Queue a piece; the window opens again as the handler takes it."""
+        """Buffer a chunk of the request body.
+
+        The flow-control window reopens as the handler reads it.
+        """
         if self._over:
             return
         if data:
@@ -96,13 +99,13 @@ class H2WebCall:
             self._arrived.set_result(None)
 
     def reset(self, code: int) -> None:
-        """The client is gone."""
+        """Cancel the handler, because the stream was reset or the connection closed."""
         self._over = True
         if self._task is not None:
             self._task.cancel()
 
     def drained(self) -> None:
-        """Let the handler write on."""
+        """Wake a handler that waits to write, if the stream's send queue is short enough again."""
         room = self._room
         if room is not None and self._stream.queued_bytes <= QUEUE_BYTES // 2:
             self._room = None
@@ -114,7 +117,7 @@ class H2WebCall:
     async def start(
         self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None
     ) -> None:
-        """Send status and headers."""
+        """Send the response's status and headers."""
         assert not self._started
         self._started = self._patience.endless = True
         if body_bytes is None:
@@ -131,11 +134,11 @@ class H2WebCall:
             self._host.wrote()
 
     async def write(self, data: bytes) -> None:
-        """Send a piece of the body; wait while too much is queued."""
+        """Send a chunk of the response body, waiting while the send queue is full."""
         if self._over or self._head_only or not data:
             return
         self._left_bytes -= len(data)
-        # Who still sends is heard out before the answer ends: see ``_read_rest``.
+        # If the client is still sending, the response stays open; see ``_discard_body``.
         self._over = self._client_done and not self._left_bytes
         self._host.connection.data(self._stream, data, end=self._over)
         self._host.wrote()
@@ -143,7 +146,7 @@ class H2WebCall:
             self._room = self._host.loop.create_future()
             await self._room
 
-    # --- inside ---
+    # --- internals --------------------------------------------------------------------------------
 
     def _give_up(self) -> None:
         self._host.cut("unread_input")
@@ -155,7 +158,7 @@ class H2WebCall:
         self._chunks.clear()  # otherwise it would wait for the garbage collector
 
     async def _run(self) -> None:
-        # Most bodies come in the read that brought the head.
+        # Most bodies arrive in the same read as their headers.
         is_whole = self._client_done and len(self._chunks) <= WHOLE_BYTES
         whole = self._taken() if is_whole else None
         chunks = self._body() if whole is None else in_one(whole)
@@ -190,7 +193,9 @@ class H2WebCall:
         self._end()
 
     async def _read_rest(self) -> None:
-        """Let a client finish a short body that nobody wants: curl fails if it is told to stop."""
+        """Let the client finish a short body that the handler ignored: curl fails if the stream is
+        reset.
+        """
         if self._client_done and not self._chunks:
             return
         left_bytes = REST_BYTES
@@ -214,7 +219,7 @@ class H2WebCall:
             self._host.wrote()
 
     def _taken(self) -> bytes:
-        """Return what has come of the body, and let the client send as much again."""
+        """Return the buffered part of the body, and return its size to the flow-control window."""
         chunk = bytes(self._chunks)
         if chunk:
             self._chunks.clear()
@@ -245,7 +250,7 @@ def _request(
     headers: dict[str, str] = {}
     for name_bytes, value_bytes in head.fields:
         name, value = name_bytes.decode("ascii"), value_bytes.decode("latin-1")
-        # Cookies may come in pieces, and have a separator of their own (RFC 9113 section 8.2.3).
+        # Cookies may be split across fields, and have their own separator (RFC 9113 section 8.2.3).
         between = "; " if name == "cookie" else ", "
         headers[name] = f"{headers[name]}{between}{value}" if name in headers else value
     if head.authority:

@@ -1,4 +1,4 @@
-"""The owner of the tasks and answers that serve calls and requests."""
+"""Ownership of the tasks and promises that serve requests."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ Work = asyncio.Task[Any] | Answer[Any]
 
 
 class TaskOwner:
-    """Holds work whose end nobody waits for, as a TaskGroup would, but lets one piece fail alone.
+    """Owns the tasks and promises of request handlers. Unlike in a TaskGroup, each can fail alone.
 
-    A call must not take down the server, and a TaskGroup costs each task more than the call's
-    own work. ``failed`` is told what escapes from a task: nothing should.
+    A failed call must not stop the server, and a TaskGroup costs more per task than a small call
+    does. ``failed`` receives any exception that escapes from a task, which indicates a bug.
     """
 
     def __init__(self, failed: Callable[[BaseException], None]) -> None:
@@ -26,9 +26,9 @@ class TaskOwner:
         self._tasks: dict[asyncio.Task[Any], Awaitable[Any] | None] = {}
         self._answers: dict[Answer[Any], Callable[[Answer[Any]], None]] = {}
         self._arrived: list[Answer[Any]] = []
-        self._afterwards: list[Callable[[], None]] | None = None  # while answers are told
+        self._afterwards: list[Callable[[], None]] | None = None  # set during a delivery
         self._emptied: asyncio.Future[None] | None = None
-        # Made once: every call needs them.
+        # Bind these methods once, because every call needs them.
         self._note, self._tell = self._given, self._deliver
 
     def __len__(self) -> int:
@@ -37,9 +37,10 @@ class TaskOwner:
     def create_task(
         self, work: Coroutine[Any, Any, Any], *, begun: Awaitable[Any] | None = None
     ) -> asyncio.Task[Any]:
-        """Run ``work`` until it ends or `close` cancels it.
+        """Run ``work`` in a task until it ends or ``close`` cancels it.
 
-        ``begun`` is what it awaits first: closed if ``work`` is cancelled before its first step.
+        ``begun`` is an existing coroutine that ``work`` awaits first. It is closed if the task is
+        cancelled before it starts.
         """
         task = self._loop.create_task(work)
         self._tasks[task] = begun
@@ -47,19 +48,19 @@ class TaskOwner:
         return task
 
     def wait_for(self, answer: Answer[Any], ended: Callable[[Answer[Any]], None]) -> None:
-        """Tell ``ended`` of an answer in the turn of the loop after it was given, with the others.
+        """Call ``on_done`` with the promise in the event loop iteration after it is resolved.
 
-        Earlier if whoever gives it says so: he may have other things to do first. `close` cancels
-        it.
+        All promises resolved in one iteration are delivered together. The resolver can deliver them
+        sooner with ``Promise.flush_callbacks``. ``close`` cancels the promise.
         """
         self._answers[answer] = ended
         answer.deliver = self._tell
         answer.add_done_callback(self._note)
 
     def soon(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` after the answers that are being told now.
+        """Call ``callback`` after the current batch of promises is delivered.
 
-        If none are, in the next turn of the loop.
+        Outside a delivery, it is called in the next event loop iteration.
         """
         if self._afterwards is None:
             self._loop.call_soon(callback)
@@ -67,7 +68,7 @@ class TaskOwner:
             self._afterwards.append(callback)
 
     async def close(self) -> None:
-        """Cancel what still runs and wait for its end."""
+        """Cancel all tasks and promises, and wait until they have ended."""
         while self._tasks or self._answers:
             for task in self._tasks:
                 task.cancel()
@@ -79,7 +80,7 @@ class TaskOwner:
                 await asyncio.sleep(0)
 
     async def ended(self) -> None:
-        """Wait until nothing runs any more."""
+        """Wait until no task or promise is outstanding."""
         while self._tasks or self._answers:
             if self._emptied is None or self._emptied.done():
                 self._emptied = self._loop.create_future()
@@ -92,7 +93,7 @@ class TaskOwner:
 
     def _deliver(self) -> None:
         if not self._arrived or self._afterwards is not None:
-            return  # told already, or being told: what came meanwhile has its own turn
+            return  # already delivered, or in a delivery; later promises are scheduled separately
         arrived, self._arrived = self._arrived, []
         afterwards: list[Callable[[], None]] = []
         self._afterwards = afterwards
@@ -100,13 +101,13 @@ class TaskOwner:
             ended = self._answers.pop(answer)
             try:
                 ended(answer)
-            except Exception as error:  # the others must still be told
+            except Exception as error:  # the remaining promises must still be delivered
                 self._failed(error)
         self._afterwards = None
         for callback in afterwards:
             try:
                 callback()
-            except Exception as error:  # nor may one connection keep the others' answers back
+            except Exception as error:  # one connection must not block the responses of others
                 self._failed(error)
         if self._emptied is not None:
             self._check_emptied()
@@ -130,10 +131,10 @@ class TaskOwner:
 
 
 def _forget_frames(task: asyncio.Task[Any]) -> None:
-    """Let go of what a cancelled task was at.
+    """Drop the traceback of a cancelled task's CancelledError.
 
-    Its error knows the frames, and one of a TaskGroup's the error: all that a stream had would stay
-    until the garbage collector looks for rings.
+    The traceback refers to the frames, and a TaskGroup in one of them refers back to the error.
+    That cycle would keep all of a stream's memory until the next full garbage collection.
     """
     try:
         task.result()

@@ -1,4 +1,4 @@
-"""Fair turns of the event loop, when peers ask for more than one of them should take."""
+"""Fair scheduling of connections' work that does not fit into one event loop iteration."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from typing import Protocol
 
 from dqlite_py.loop.askers import ASKER
 
-TURN_S = 0.002  # of all connections together, before everything else has its turn
-SUSPECTS_SHARE = 0.2  # of the loop's time that all suspects have together
-MOST_TOGETHER = 8  # handlers in one turn: about a millisecond of what follows from them
+TURN_S = 0.002  # for all connections together, before other callbacks run
+SUSPECTS_SHARE = 0.2  # of the loop's time, for all throttled connections together
+MOST_TOGETHER = 8  # they cause about a millisecond of work
 
 
 class Turning(Protocol):
-    """A connection with bytes that wait."""
+    """A connection with unprocessed input that ``FairScheduler`` can run in time slices."""
 
     @property
     def suspect(self) -> bool:
-        """Whether the peer has done much that brings it nothing."""
+        """Whether the peer is using up a flood limit, and gets less processing time."""
 
     def take_turn(self) -> bool:
-        """Handle some of what waits; return whether more does."""
+        """Process one time slice of the received input; return whether more input remains."""
 
 
 class Turns:
-    """Connections with bytes that wait, each in its turn.
+    """Runs the connections that have unprocessed input in round-robin order.
 
-    Suspects have a line of their own, and a share of the time that does not grow with their
-    number. So a flood costs the others no more when it comes on many connections, and who is thrown
-    out for it and comes back has to stand in line again.
+    Throttled connections have a separate queue, and together get a fixed share of the time. A flood
+    therefore costs other clients no more when it uses many connections, and a flooding peer that
+    reconnects returns to the end of that queue.
     """
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class Turns:
         self._suspects_scheduled = False
 
     def wait(self, one: Turning) -> None:
-        """Give ``one`` a turn soon; it must not wait already."""
+        """Schedule a time slice for ``connection``, which must not be queued already."""
         if one.suspect:
             self._suspects.append(one)
             self._schedule_suspects(0.0)
@@ -67,7 +67,7 @@ class Turns:
                 self._hear(self._waiting.popleft())
                 if loop.time() >= end_s:
                     break
-        finally:  # a defect that one meets must not silence the others
+        finally:  # a bug in one connection must not stall the others
             self._schedule()
 
     def _run_suspect(self) -> None:
@@ -85,20 +85,20 @@ class Turns:
 
 
 class Portions:
-    """Begins and ends the handlers of streams, so many in each turn of the event loop.
+    """Limits how many stream handlers start or are cancelled in one event loop iteration.
 
-    One connection may open streams by the thousand, and lose them all at once. What each of them
-    costs is little, but the others would wait for the sum. Connections take turns, and what one
-    wants done stays in order; who comes while nobody waits is served at once.
+    A connection may open thousands of streams, or lose them all at once. Each costs little, but
+    other clients would wait for the sum. Connections are served round-robin, and the work of each
+    stays in order. Work runs immediately while the iteration's quota lasts.
     """
 
     def __init__(self) -> None:
-        self.waiting: dict[object, deque[Callable[[], object]]] = {}  # by whose turn is next
-        self._left = MOST_TOGETHER  # of this turn of the loop; none while anybody waits
+        self.waiting: dict[object, deque[Callable[[], object]]] = {}  # in round-robin order
+        self._left = MOST_TOGETHER  # in this iteration; 0 while any work is pending
         self._scheduled = False
 
     def do(self, asker: object, work: Callable[[], object]) -> None:
-        """Call ``work`` now or soon, as the asker's; it must not raise."""
+        """Call ``work`` on behalf of ``client``, now or in a later iteration. It must not raise."""
         if self._left:
             self._left -= 1
             self._schedule()

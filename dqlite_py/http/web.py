@@ -1,6 +1,6 @@
-"""Requests that are not gRPC, whatever version of HTTP brought them.
+"""Request and response types for non-gRPC requests, independent of the HTTP version.
 
-A handler is written once, against these types, and serves HTTP/1.1 and HTTP/2 alike.
+A handler written against these types serves both HTTP/1.1 and HTTP/2.
 """
 
 from __future__ import annotations
@@ -22,10 +22,9 @@ UNBUFFERED = ("x-accel-buffering", "no")
 
 
 class BodyTooLarge(Exception):
-    """The body of a request is larger than the handler was willing to read.
+    """The request body exceeds ``max_bytes``, the limit passed to ``WebRequest.read``.
 
-    Raised by WebRequest.read; ``most_bytes`` is the limit. A handler that does not catch it
-    makes the server answer 413.
+    If the handler does not catch it, the server responds with status 413.
     """
 
     def __init__(self, most_bytes: int) -> None:
@@ -34,10 +33,9 @@ class BodyTooLarge(Exception):
 
 
 class BodyUnusable(Exception):
-    """The rest of a request's body can not be had: it is malformed, or it came too slowly.
+    """The rest of a request body cannot be read: it is malformed, too slow, or over the budget.
 
-    Raised while ``chunks`` is read; ``status`` is what the client is told. A handler that does not
-    catch it makes the server answer so.
+    If the handler does not catch it, the server responds with ``status`` and ``reason``.
     """
 
     def __init__(self, status: int, reason: str) -> None:
@@ -47,10 +45,11 @@ class BodyUnusable(Exception):
 
 
 class Patience:
-    """How long a body may keep its reader waiting in sum: it grows with what comes, to ``most_s``.
+    """Limits the total time that a handler waits for a request body.
 
-    From `endless` on the client may be silent for ever: the answer has begun, and what is left is a
-    conversation.
+    Waiting uses the allowance up, and received bytes replenish it up to ``max_s``. The server sets
+    ``is_disabled`` when the response starts, because the client of a bidirectional stream may be
+    silent indefinitely.
     """
 
     __slots__ = ("_bytes_per_s", "_left_s", "_most_s", "endless")
@@ -61,11 +60,11 @@ class Patience:
         self.endless = False
 
     def came(self, size_bytes: int) -> None:
-        """Take note of a piece."""
+        """Extend the allowance for a received chunk of the body."""
         self._left_s = min(self._left_s + size_bytes / self._bytes_per_s, self._most_s)
 
     async def wait(self, coming: Awaitable[T]) -> T:
-        """Wait for the next piece; raise BodyUnusable (408) when it takes too long."""
+        """Await the next chunk; raise BodyReadError (408) if the allowance runs out first."""
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         try:
@@ -79,11 +78,12 @@ class Patience:
 
 @dataclass(frozen=True, slots=True)
 class WebRequest:
-    """One request.
+    """A non-gRPC HTTP request.
 
-    ``path`` is as it was sent, without the query; ``headers`` has lower-case names, of a repeated
-    one the values are joined with ", " (RFC 9110 section 5.3). ``chunks`` yields the body as it
-    arrives and can be iterated once; reading slowly slows the client. It raises BodyUnusable.
+    ``path`` is not decoded, and excludes the query. ``headers`` has lower-case names, and the
+    values of a repeated header are joined with ", " (RFC 9110 section 5.3). ``chunks`` yields the
+    body as it arrives, can be iterated once, and may raise BodyReadError. Reading it slowly applies
+    backpressure to the client.
     """
 
     method: str
@@ -93,14 +93,14 @@ class WebRequest:
     chunks: AsyncIterator[bytes]
     secure: bool = False  # over TLS
     certificate_name: str | None = None  # the subject's common name in a verified certificate
-    client: str = ""  # the client's address
-    budget: Budget | None = None  # what all incomplete bodies may take together
-    whole: bytes | None = None  # the body, if all of it was there when the handler began
+    client: str = ""
+    budget: Budget | None = None  # shared by all incomplete bodies
+    whole: bytes | None = None  # set if the body was complete when the handler started
 
     async def read(self, most_bytes: int) -> bytes:
-        """Return the whole body; raise BodyTooLarge if it has more than ``most_bytes``.
+        """Return the complete body; raise BodyTooLarge if it exceeds ``max_bytes``.
 
-        Raises BodyUnusable (503) if all incomplete bodies together have too many bytes.
+        Raises BodyReadError (503) if the memory budget for incomplete requests is used up.
         """
         if self.whole is not None:
             if len(self.whole) > most_bytes:
@@ -125,13 +125,13 @@ class WebRequest:
 
 
 async def in_one(body: bytes) -> AsyncIterator[bytes]:
-    """Yield a body that is here as a whole."""
+    """Yield a complete body as a single chunk, or nothing if it is empty."""
     if body:
         yield body
 
 
 class _Share:
-    """What the body of one request holds of a budget; without one there is no limit."""
+    """The bytes that one request body has reserved in the memory budget, if there is a budget."""
 
     patience: asyncio.Timeout
 
@@ -160,31 +160,37 @@ class _Share:
 
 
 class WebResponse(Protocol):
-    """How a handler answers: ``start`` once, then any number of ``write``; returning ends it."""
+    """The response to a web request.
+
+    A handler calls ``start`` once, then ``write`` as often as needed.
+
+    The response ends when the handler returns.
+    """
 
     async def start(
         self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None
     ) -> None:
-        """Send status and headers (lower-case names).
+        """Send the response's status and headers, whose names must be lower-case.
 
-        With ``body_bytes`` the body has exactly this length, otherwise it is streamed and the
-        response also has the ``UNBUFFERED`` header.
+        With ``body_bytes``, the body must have exactly this length. Otherwise it is streamed, and
+        ``NO_PROXY_BUFFERING_HEADER`` is added.
         """
 
     async def write(self, data: bytes) -> None:
-        """Send a piece of the body; return when the transport has room for more."""
+        """Send a chunk of the response body, waiting while the output buffer is full."""
 
 
-# An error that it raises is reported; the client gets 500 if nothing was sent, else the stream or
-# connection is broken off, so that a cut answer never looks whole. Cancelled if the client goes.
+# An exception from a handler is reported. The client gets status 500 if nothing was sent yet;
+# otherwise the stream or connection is reset, so that a truncated response never looks complete. A
+# handler is cancelled when its client disconnects.
 WebHandler = Callable[[WebRequest, WebResponse], Awaitable[None]]
 
 
 def within_budget(handler: WebHandler, budget: Budget) -> WebHandler:
-    """Return a handler whose requests take from ``budget`` while their bodies are incomplete."""
+    """Wrap ``handler`` so that incomplete request bodies are charged to ``budget``."""
 
     def handle(request: WebRequest, response: WebResponse) -> Awaitable[None]:
-        if request.whole is None:  # otherwise all of it is here, and paid for
+        if request.whole is None:  # a complete body is already in memory
             request = replace(request, budget=budget)
         return handler(request, response)
 

@@ -1,8 +1,8 @@
-"""Small HTTP/1.1 requests that are there as a whole, without h11.
+"""Fast path for small, complete HTTP/1.1 requests, which bypasses h11.
 
-h11 looks at every rule of the protocol, which takes longer than most answers do. What programs
-nearly always send needs few of these: a plain head, a body of a length that is told, all of it in
-one piece. That is recognised strictly; whatever else comes is h11's.
+h11 checks every rule of the protocol, which takes longer than most handlers do. Nearly all programs
+send a simple header and a body with a content-length, all at once. This module recognizes exactly
+that form, and leaves everything else to h11.
 """
 
 from __future__ import annotations
@@ -18,33 +18,33 @@ from typing import Final, Protocol
 
 from dqlite_py.http.web import UNBUFFERED, WebRequest, in_one
 
-# No control characters and nothing folded, so that a field can not hide another one.
+# No control characters and no line folding, so that one field cannot hide another.
 _VALUE: Final = rb"[^\x00-\x1f\x7f]*"
 _HEAD: Final = re.compile(
     rb"(GET|POST) (/[!-~]*) HTTP/1\.1\r\n((?:[A-Za-z0-9-]+:" + _VALUE + rb"\r\n)+)\r\n"
 )
-_FIELD: Final = re.compile(r"([^:]+):(.*)\r\n")  # in a block that is known to have such lines
-# Of requests that are more than a head and a body.
+_FIELD: Final = re.compile(r"([^:]+):(.*)\r\n")  # applied only to blocks that ``_HEAD`` matched
+# Headers that need protocol features beyond a simple head and body.
 _OTHERS: Final = frozenset({"transfer-encoding", "expect", "upgrade", "te", "trailer"})
 _END: Final = b"\r\n\r\n"
 _MOST_DIGITS: Final = 9
-_KEPT_BYTES: Final = 1024  # of a head
+_KEPT_BYTES: Final = 1024
 _PLAIN_TEXT: Final = "text/plain; charset=utf-8"
 
 
 class Sender(Protocol):
-    """Where answers go; see ``h1.Wire.write``."""
+    """The destination of a fast-path response; see ``h1.BufferedTransport.write``."""
 
     async def write(self, data: bytes) -> None:
-        """Send; return when there is room for more."""
+        """Send ``data``, and wait while the output buffer is full."""
 
 
 def parsed(
     data: bytearray, most_head_bytes: int, secure: bool, certificate_name: str | None, client: str
 ) -> tuple[WebRequest, int] | int:
-    """Return the request with which ``data`` begins, and its size; 0 if it is one for h11.
+    """Return the request at the start of ``data`` and its size, or 0 if h11 must parse it.
 
-    If only a part of its body is there, return the size alone.
+    If the header is complete but the body is not, only the expected total size is returned.
     """
     begins = data.find(_END, 0, most_head_bytes) + len(_END)
     if begins < len(_END):
@@ -65,7 +65,7 @@ def parsed(
 
 
 def _read(head: bytes) -> tuple[str, str, str, Mapping[str, str], int] | None:
-    """Return method, path, query, headers and the length of the body; None if it is for h11."""
+    """Return the method, path, query, headers and body length, or None if h11 must parse the head."""
     found = _HEAD.fullmatch(head)
     if found is None:
         return None
@@ -83,25 +83,25 @@ def _read(head: bytes) -> tuple[str, str, str, Mapping[str, str], int] | None:
     return method.decode("ascii"), path, query, MappingProxyType(headers), int(length)
 
 
-# Programs send the same head again and again; one with a password is not kept.
+# Programs send the same head repeatedly. Heads with credentials bypass this cache.
 _known: Final = lru_cache(maxsize=256)(_read)
 
 
 class WholeExchange:
-    """Such a request and its answer, which leaves in one piece if it is short."""
+    """A fast-path request and its ``WebResponse``. A short response is sent in a single write."""
 
     def __init__(self, wire: Sender, request: WebRequest) -> None:
         self.request = request
-        self.close_after = False  # say so in the answer, and do so
-        self.status = 0  # of the answer, 0 before it has begun
+        self.close_after = False  # send "connection: close", and close after the response
+        self.status = 0  # 0 until the response has started
         self._wire = wire
-        self._head = b""  # until it is sent
-        self._left_bytes: int | None = None  # None: in chunks
+        self._head = b""  # buffered until the first write
+        self._left_bytes: int | None = None  # None for chunked encoding
 
     async def start(
         self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None
     ) -> None:
-        """Send status and headers; see ``WebResponse``."""
+        """Set the response's status and headers, which are sent with the first write."""
         assert not self.status, "an answer starts once"
         if body_bytes is None:
             size, headers = "transfer-encoding: chunked", [*headers, UNBUFFERED]
@@ -113,7 +113,7 @@ class WholeExchange:
         self._head = text.encode()
 
     async def write(self, data: bytes) -> None:
-        """Send a piece of the body; return when there is room for more."""
+        """Send a chunk of the response body, waiting while the output buffer is full."""
         assert self.status, "an answer starts before its body"
         if not data:
             return
@@ -127,7 +127,7 @@ class WholeExchange:
         await self._wire.write(head + data)
 
     async def finish(self) -> None:
-        """End the answer; ValueError if it has another length than it said."""
+        """End the response. Raises ValueError if it is shorter than its content-length."""
         if self._left_bytes:
             raise ValueError("the answer is shorter than it said")
         end = b"0\r\n\r\n" if self._left_bytes is None else b""
@@ -136,15 +136,15 @@ class WholeExchange:
             await self._wire.write(head + end)
 
     async def show(self) -> None:
-        """Send what has begun, before it is broken off.
+        """Send the buffered status and headers before the connection is aborted.
 
-        A client that has seen nothing of an answer may ask again by itself.
+        A client that has received no part of a response may retry the request automatically.
         """
         head, self._head = self._head, b""
         await self._wire.write(head)
 
     async def refuse(self, status: int, reason: str) -> None:
-        """Answer with a short text, to the end."""
+        """Send a complete plain-text error response."""
         text = f"{reason}\n".encode()
         await self.start(status, [("content-type", _PLAIN_TEXT)], body_bytes=len(text))
         await self.write(text)
@@ -158,11 +158,11 @@ def _date(now_s: int) -> str:
 
 @lru_cache(maxsize=64)
 def _begun(status: int, headers: tuple[tuple[str, str], ...]) -> str:
-    """Return the first lines of an answer; most begin with the same."""
+    """Return the status line and headers of a response. Cached, because most responses share them."""
     try:
         phrase = HTTPStatus(status).phrase
     except ValueError:
-        phrase = ""  # a status that nobody has named is legal
+        phrase = ""  # unregistered status codes are valid
     lines = [f"HTTP/1.1 {status} {phrase}", *(f"{name}: {value}" for name, value in headers)]
     if any("\r" in line or "\n" in line for line in lines):
         raise ValueError("a header has more than one line")

@@ -1,1 +1,1 @@
-"""What the event loop and the threads beside it share work by."""
+"""Event loop primitives: promises, worker threads, and fairness between clients and tenants."""

@@ -1,8 +1,8 @@
-"""Answers that come later, for callers that want no task to wait for them.
+"""A lightweight future for request paths that cannot afford a task per request.
 
-A coroutine that waits for a future costs a task, and the news of the future two turns of the event
-loop. Calls that come by the ten thousand a second go without: what serves them returns an
-`Answer`, and whoever asked has one callback called. Anybody else can await it.
+Awaiting an ``asyncio.Future`` needs a task, and its result takes two event loop iterations to
+arrive. Calls that come at tens of thousands per second avoid both: the service returns a
+``Promise``, and the caller registers one callback. Other callers can simply await it.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ U = TypeVar("U")
 
 
 class Answer(Generic[T]):
-    """The result of one request, given once. Event loop only.
+    """The eventual result of one request, set once. Use it only on the event loop.
 
-    It is asked and given like an ``asyncio.Future``, with two differences: there is one callback,
-    and it is called at once, in the middle of whatever gives the answer. So it must not raise, and
-    should only take note.
+    It works like an ``asyncio.Future``, with two differences: it has only one callback, and that
+    callback runs synchronously inside the code that sets the result. The callback must therefore
+    not raise, and should only queue further work.
     """
 
     __slots__ = (
@@ -37,21 +37,22 @@ class Answer(Generic[T]):
     def __init__(self) -> None:
         self._done = False
         self._value: Any = None
-        self.error: BaseException | None = None  # that was given as the answer, or by a step
+        self.error: BaseException | None = None  # set by the producer, or raised by a ``then`` step
         self._steps: tuple[Callable[[Any], Any], ...] = ()
         self._callback: Callable[[Answer[Any]], object] | None = None
         self._again: Callable[[], Awaitable[Any]] | None = None
         self._again_after: tuple[type[BaseException], ...] = ()
-        # Set by who asked, if its callback only takes note: passes on what was noted. Whoever gives
-        # an answer may call it, and so spare the client a turn of the event loop.
+        # Set by a consumer whose callback only queues the result; it processes that queue. The
+        # producer may call it, which saves the client one event loop iteration.
         self.deliver: Callable[[], None] | None = None
 
-    # --- who asked ---
+    # --- for the consumer -------------------------------------------------------------------------
 
     def then(self, step: Callable[[T], U]) -> Answer[U]:
-        """Make ``step`` of the result part of the answer; what it raises is the answer's error.
+        """Transform the result with ``step``, and return this same promise.
 
-        Steps run in the order in which they were added, when the result is asked for.
+        Steps run in the order added, when the result is first read. An exception from a step
+        becomes the promise's error.
         """
         self._steps = (*self._steps, step) if self._steps else (step,)
         changed: Answer[Any] = self
@@ -60,12 +61,18 @@ class Answer(Generic[T]):
     def otherwise(
         self, errors: tuple[type[BaseException], ...], again: Callable[[], Awaitable[T]]
     ) -> None:
-        """Let ``again`` bring the result if the answer is one of ``errors``: see `goes_on`."""
+        """Get the result from ``retry`` instead if the promise fails with one of ``errors``.
+
+        The retry runs when the promise is awaited; see ``needs_retry``.
+        """
         self._again_after = errors
         self._again = again
 
     def add_done_callback(self, callback: Callable[[Answer[T]], object]) -> None:
-        """Call ``callback(self)`` when there is an answer; at once if there is. Only one can be."""
+        """Call ``callback(self)`` when the promise is done, or now if it is.
+
+        Only one callback is allowed.
+        """
         assert self._callback is None
         if self._done:
             callback(self)
@@ -73,7 +80,7 @@ class Answer(Generic[T]):
             self._callback = callback
 
     def cancel(self) -> bool:
-        """Give the request up; return whether it had no answer yet."""
+        """Fail the promise with CancelledError; return False if it was already done."""
         if self._done:
             return False
         self.set_exception(asyncio.CancelledError())
@@ -81,24 +88,28 @@ class Answer(Generic[T]):
 
     @property
     def goes_on(self) -> bool:
-        """Whether only awaiting will bring the result: the first attempt brought none."""
+        """Whether the promise failed with an error named in ``retry_on``, and must be awaited to
+        retry.
+        """
         return isinstance(self.error, self._again_after)
 
     def done(self) -> bool:
-        """Whether there is an answer."""
+        """Return whether the promise has a result or an error."""
         return self._done
 
     def cancelled(self) -> bool:
-        """Whether `cancel` was the end of it."""
+        """Return whether the promise was cancelled."""
         return isinstance(self.error, asyncio.CancelledError)
 
     def exception(self) -> BaseException | None:
-        """Return the error that was given, None for a result."""
+        """Return the error of a completed promise, or None if it succeeded."""
         assert self._done
         return self.error
 
     def result(self) -> T:
-        """Return the result after all steps; raise the error that was given, or that of a step."""
+        """Return the result after all ``then`` steps, or raise the error of the promise or of a
+        step.
+        """
         assert self._done
         if self.error is not None:
             raise self.error
@@ -115,7 +126,7 @@ class Answer(Generic[T]):
         return value
 
     def __await__(self) -> Generator[Any, None, T]:
-        """Wait; cancelling the task that waits gives the request up."""
+        """Wait for the result. Cancelling the waiting task cancels the promise."""
         if not self._done:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self.add_done_callback(lambda _: _wake(waiter))
@@ -130,10 +141,10 @@ class Answer(Generic[T]):
             self.error = None
         return self.result()
 
-    # --- who answers ---
+    # --- for the producer -------------------------------------------------------------------------
 
     def set_result(self, value: T) -> None:
-        """Give the result; there must be no answer yet."""
+        """Set the result and run the callback. The promise must not be done yet."""
         assert not self._done
         self._done = True
         self._value = value
@@ -142,14 +153,14 @@ class Answer(Generic[T]):
             callback(self)
 
     def end(self, error: Exception | None) -> None:
-        """Give None as the result, or ``error``, unless whoever asked has given up."""
+        """Complete the promise with ``error``, or with the result None. Does nothing if it is done."""
         if not self._done:
             self.error = error
             nothing: Any = None
             self.set_result(nothing)
 
     def set_exception(self, error: BaseException) -> None:
-        """Give an error as the answer; there must be none yet."""
+        """Set the error and run the callback. The promise must not be done yet."""
         assert not self._done
         self.error = error
         nothing: Any = None

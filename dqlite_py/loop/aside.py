@@ -1,4 +1,4 @@
-"""Work that would hold the event loop up, in threads beside it, a few pieces at a time."""
+"""Offloading of blocking work from the event loop to threads."""
 
 from __future__ import annotations
 
@@ -14,18 +14,20 @@ T = TypeVar("T")
 
 
 class Aside:
-    """Runs at most ``at_once`` pieces of work together; the others wait in line."""
+    """Runs blocking functions in threads, at most ``max_concurrent`` at a time; the rest wait."""
 
     def __init__(self, at_once: int, *, for_tenants: bool = False) -> None:
-        """Work ``for_tenants`` gets new threads: logins and snapshots need the default executor."""
+        """With ``for_tenants``, each job gets a new thread: logins and snapshots need the default
+        pool.
+        """
         self._for_tenants = for_tenants
         self._turn = asyncio.Semaphore(at_once)
 
     async def run(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Return what ``work`` returns, or raise what it raises.
+        """Run ``work`` in a thread, and return its result or raise its exception.
 
-        A thread can not be stopped. So work that has begun keeps its place until it ends, also when
-        its caller is cancelled: clients that ask and hang up get no more threads than others.
+        A thread cannot be stopped, so started work keeps its slot until it ends, even if the caller
+        is cancelled. Clients that send requests and disconnect therefore get no extra threads.
         """
         await self._turn.acquire()
         executor = ThreadPoolExecutor(1, "sql-http") if self._for_tenants else None

@@ -1,4 +1,4 @@
-"""Whose request the work of this moment belongs to, as far as fairness needs to know."""
+"""The client connection on whose behalf the current code runs, for fairness and backpressure."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 ASKER: ContextVar[object | None] = ContextVar("asker", default=None)
-"""The client connection whose request is served, any object that lives as long; None: nobody's.
+"""The client connection whose request is being served, or None for the server's own work.
 
-Set by the HTTP server before it hands a request on; tasks inherit it. Whoever shares something
-scarce gives each asker a turn, so that one connection can not take it all.
+Any object that lives as long as the connection can represent it. The HTTP server sets it before it
+calls a handler, and tasks inherit it. Schedulers of scarce resources serve clients round-robin, so
+that one connection cannot take everything.
 """
 
 UNIDENTIFIED = "unidentified"
@@ -18,14 +19,15 @@ UNIDENTIFIED = "unidentified"
 
 
 class Checks:
-    """The asker of what is read to find out whether a client's requests may be served."""
+    """Stands in for a client during the reads that authorize its requests. It is never paused."""
 
 
 class Client:
-    """An asker that may leave its answers untaken. Event loop only.
+    """The per-connection state for backpressure and tenancy. Use it only on the event loop.
 
-    While it does, what it asks to read waits: answers that nobody takes are memory.
-    A connection that has a ``tenant`` carries SQL, and yields to the others when they compete.
+    While ``reads_paused`` is set, the client's read requests wait, because responses that it does
+    not receive take memory. A connection with a ``tenant`` carries SQL, and yields to other
+    connections under contention.
     """
 
     __slots__ = ("__weakref__", "_held_back", "behind", "checks", "on_tenant", "tenant")
@@ -45,11 +47,13 @@ class Client:
                 self.on_tenant(tenant)
 
     def when_caught_up(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once when the client has taken enough, or is gone."""
+        """Call ``callback`` once, when the client has received enough of its responses or
+        disconnects.
+        """
         self._held_back.append(callback)
 
     def caught_up(self) -> None:
-        """Let what was held back go on."""
+        """End the backpressure on this client, and start the reads that were waiting."""
         self.behind = False
         held_back, self._held_back = self._held_back, []
         for callback in held_back:
@@ -58,9 +62,10 @@ class Client:
 
 @contextmanager
 def checking() -> Iterator[None]:
-    """Read inside for no answer, so do not wait for the client to take others first.
+    """Exempt the reads inside the block from the current client's backpressure.
 
-    Its writes wait for such reads, and so do its leases, which would expire.
+    Use it for authorization reads, which produce no response. The client's writes and lease
+    renewals depend on them, and its leases would expire if they waited.
     """
     asker = ASKER.get()
     if not isinstance(asker, Client):
@@ -74,5 +79,5 @@ def checking() -> Iterator[None]:
 
 
 def is_behind(asker: object | None) -> bool:
-    """Whether reads for ``asker`` must wait."""
+    """Return whether reads for ``client`` must wait until it has received its queued responses."""
     return isinstance(asker, Client) and asker.behind

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from dqlite_py.errors import TooManyRequests
 
-# One user may hold so many times the free capacity, in all databases together.
+# Across all databases, one user may hold this multiple of the free capacity.
 _USER_FACTOR: Final = 2
 
 
@@ -46,11 +46,11 @@ def charged_to(tenant: Tenant) -> Iterator[None]:
 
 
 class FairQuota:
-    """A capacity that no tenant can use up alone. Not thread-safe.
+    """A shared capacity that no single tenant can use up. Not thread-safe.
 
-    A tenant may take more only while it holds less than what is still free: the dynamic threshold
+    A tenant may acquire more only while it holds less than the free capacity: the dynamic threshold
     of Choudhury and Hahne (1998). One tenant therefore gets half of the capacity, and one user two
-    thirds in all databases. A tenant that holds nothing is admitted while anything is free. The
+    thirds across all databases. A tenant that holds nothing is admitted while anything is free. The
     total exceeds the capacity by less than the largest single amount.
     """
 
@@ -61,11 +61,11 @@ class FairQuota:
 
     @property
     def free(self) -> int:
-        """The capacity that is not taken; negative after an amount larger than the rest."""
+        """The unused capacity. It is negative after an acquisition larger than what was left."""
         return self._free
 
     def try_take(self, tenant: Tenant, amount: int = 1) -> bool:
-        """Take ``amount`` if the tenant is below its share; return whether it was."""
+        """Acquire ``amount`` if the tenant is below its share; return whether that succeeded."""
         held, free, user = self._held, self._free, tenant.user
         own = held.get(tenant, 0)
         if own >= free:
@@ -80,12 +80,15 @@ class FairQuota:
         return True
 
     def take(self, tenant: Tenant, amount: int = 1) -> None:
-        """Like ``try_take``, but raise TooManyRequests if the tenant has its share already."""
+        """Acquire ``amount``, or raise TooManyRequests if the tenant already has its share."""
         if not self.try_take(tenant, amount):
             raise TooManyRequests
 
     async def wait_and_take(self, tenant: Tenant, amount: int = 1) -> None:
-        """Take ``amount`` as soon as the tenant is below its share. Waiting tenants take turns."""
+        """Wait until the tenant is below its share, then acquire ``amount``.
+
+        Tenants wait round-robin.
+        """
         if tenant not in self._waiters and self.try_take(tenant, amount):
             return
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -98,7 +101,7 @@ class FairQuota:
             raise
 
     def give_back(self, tenant: Tenant, amount: int = 1) -> None:
-        """Return an amount that the tenant has taken."""
+        """Release an amount that the tenant has acquired, and serve waiting tenants."""
         held = self._held
         for account in (tenant, tenant.user) if tenant.user else (tenant,):
             rest = held.pop(account, 0) - amount

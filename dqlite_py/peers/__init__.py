@@ -1,1 +1,1 @@
-"""Moves messages and calls between members; knows nothing of roles."""
+"""The transport between cluster members: Raft messages and RPCs. It knows nothing about roles."""

@@ -1,1 +1,1 @@
-"""gRPC over HTTP/2: messages, deadlines, statuses and running calls."""
+"""gRPC over HTTP/2: message framing, deadlines, status codes, server-side calls and a client."""

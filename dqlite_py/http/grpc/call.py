@@ -1,7 +1,7 @@
-"""One call: the fields of its request, its messages, its handler, its answers, its status.
+"""The server side of one gRPC call: request headers, messages, handler, responses and status.
 
-A handler runs in a task of its own unless it only returns an answer to come; everything else
-happens inside the connection's callbacks. Source: gRPC over HTTP2.
+A handler runs in its own task, unless it returns a ``Promise``. Everything else happens inside the
+connection's callbacks. Reference: the specification "gRPC over HTTP2".
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from dqlite_py.loop.askers import ASKER, Client
 from dqlite_py.records import dataclass
 
 CONTENT_TYPE = b"application/grpc"
-# Fields of the protocol itself: no metadata to a handler.
+# Headers of the gRPC protocol itself, which handlers do not see as metadata.
 _RESERVED = frozenset(
     {
         b"te",
@@ -61,26 +61,28 @@ LATE = "context deadline exceeded"
 NO_REQUEST = Refused(Code.INTERNAL, "grpc: the request ended without a message")
 SECOND_REQUEST = Refused(Code.INTERNAL, "grpc: more than one message in a unary request")
 
-LARGE_BYTES = 16_384  # from here on a message is sent without copying it behind its prefix
-MOST_QUEUED_MESSAGES = 16  # of a request stream, beyond which the client's window stays shut
-STREAMS_STARTED_AT_ONCE = 100  # of a connection, whatever their method
-MOST_SENT_BYTES = (1 << 31) - 1  # of one message, for other implementations of gRPC
-MESSAGE_BYTES = 64  # that a message takes in memory besides its own
+LARGE_BYTES = 16_384  # larger messages are not copied behind their prefix
+MOST_QUEUED_MESSAGES = 16  # of a request stream; beyond that the client's window stays closed
+STREAMS_STARTED_AT_ONCE = 100  # per connection, across all methods
+MOST_SENT_BYTES = (1 << 31) - 1  # the largest message that other gRPC libraries accept
+MESSAGE_BYTES = 64  # memory per queued message, besides its content
 
 
 @dataclass(frozen=True, slots=True)
 class CallHead:
-    """A call that can begin, or the status with which it is refused."""
+    """The parsed request headers of a gRPC call: its method and context, or the error that rejects
+    it.
+    """
 
     call: Call
-    method: Method | None = None  # if it is not refused
+    method: Method | None = None  # None if the call is rejected
     gzip: bool = False
     refusal: Refused | None = None
     unknown_encoding: bool = False
 
 
 def is_grpc(head: RequestHead) -> bool:
-    """Whether the request says that it is gRPC."""
+    """Return whether the request has a gRPC content type."""
     for name, value in head.fields:
         if name == b"content-type":
             return value.startswith(CONTENT_TYPE) and (
@@ -95,7 +97,10 @@ def read(
     certificate_name: str | None = None,
     client: str = "",
 ) -> CallHead:
-    """Return what a call is, or why it is refused (gRPC over HTTP2, "Requests")."""
+    """Parse the request headers of a call (gRPC over HTTP2, "Requests").
+
+    An invalid request does not raise: the result has its ``error`` set.
+    """
     try:
         return _read(head, methods, certificate_name, client)
     except Refused as refusal:
@@ -143,9 +148,9 @@ def _metadata_value(name: bytes, value: bytes) -> str | bytes:
         try:
             return value.decode()
         except UnicodeDecodeError:
-            return value  # whoever needs text refuses it
+            return value  # a handler that needs text rejects it
     try:
-        first = value.split(b",", 1)[0]  # of joined values, the first
+        first = value.split(b",", 1)[0]  # the first of several joined values
         missing = -len(first) % 4
         if missing and first.endswith(b"="):
             raise binascii.Error("padded, but not enough")
@@ -157,7 +162,7 @@ def _metadata_value(name: bytes, value: bytes) -> str | bytes:
 
 
 def _unknown(path: bytes, methods: Mapping[bytes, Method]) -> Refused:
-    """Return grpc-go's words for a method that is not there."""
+    """Return the error for an unknown method or service, worded as in grpc-go."""
     text = path.decode("ascii", "replace")
     service, slash, method = text[1:].rpartition("/")
     if not slash:
@@ -168,7 +173,7 @@ def _unknown(path: bytes, methods: Mapping[bytes, Method]) -> Refused:
 
 
 class Host(Protocol):
-    """The connection's owner, as a call sees it."""
+    """The parts of ``H2Protocol`` that a gRPC call uses."""
 
     asker: Client
     connection: Connection
@@ -176,7 +181,7 @@ class Host(Protocol):
     loop: asyncio.AbstractEventLoop
 
     def wrote(self) -> None:
-        """The connection has something to send: do it soon."""
+        """Write the connection's pending output to the socket soon."""
 
 
 def _nobody(*_anything: Any) -> Any:
@@ -187,7 +192,10 @@ NOT_SERVED = Method("", Kind.UNARY, _nobody, _nobody)
 
 
 class GrpcCall(ABC):
-    """The part that all kinds of calls share. Subclasses start the handler."""
+    """The base class of server-side gRPC calls: deadline, memory budget, responses and status.
+
+    Subclasses decide when to start the handler.
+    """
 
     __slots__ = (
         "_assembler",
@@ -215,37 +223,37 @@ class GrpcCall(ABC):
         self._method = head.method or NOT_SERVED
         if head.method is not None:
             service.calls.begun[head.method.path] += 1
-        self._assembler: Assembler | None = None  # of a request that comes in pieces
-        self._request: bytes | None = None  # whole, and waiting for its end
+        self._assembler: Assembler | None = None  # for a request that spans frames
+        self._request: bytes | None = None  # complete, but END_STREAM has not arrived
         self._budgeted_bytes = 0
-        self._work: Work | None = None  # of the handler
-        self._room: asyncio.Future[None] | None = None  # a handler that waits to send
+        self._work: Work | None = None  # the running handler
+        self._room: asyncio.Future[None] | None = None  # set while the handler waits to send
         self._headers_sent = False
-        self._began_s = stream.began_s  # a handler that waits for a whole request begins with that
-        self.ended = False  # the client has its status, or is gone
+        self._began_s = stream.began_s  # single-request calls move this to the end of the request
+        self.ended = False  # the status is sent, or the client is gone
         self._deadline: asyncio.TimerHandle | None = None
         if head.call.remaining_s is not None:
             self._deadline = host.loop.call_later(head.call.remaining_s, self._too_late)
 
     @property
     def path(self) -> str:
-        """The path of its method, empty if there is no such method."""
+        """The path of the called method; empty if the method is unknown."""
         return self._method.path
 
-    # --- from the connection ---
+    # --- events from the connection ---------------------------------------------------------------
 
     @abstractmethod
     def body(self, data: bytes, *, ended: bool) -> None:
-        """Take a piece of the request."""
+        """Process a chunk of the request body."""
 
     def reset(self, code: int) -> None:
-        """The client has given the call up, or the connection is gone."""
+        """Cancel the handler, because the client reset the stream or the connection closed."""
         if not self.ended:
             self._close(Code.CANCELLED)
             self._cancel()
 
     def drained(self) -> None:
-        """Let the handler send on, once its queue is short again."""
+        """Wake a handler that waits to send, if the stream's send queue is short enough again."""
         room = self._room
         enough_bytes = self._service.limits.stream_queue_bytes // 2
         if room is not None and self._stream.queued_bytes <= enough_bytes:
@@ -253,15 +261,17 @@ class GrpcCall(ABC):
             if not room.done():
                 room.set_result(None)
 
-    # --- what came ---
+    # --- receiving requests -----------------------------------------------------------------------
 
     @property
     def _held_bytes(self) -> int:
-        """The bytes of a request that is not whole."""
+        """The number of buffered bytes of an incomplete request message."""
         return 0 if self._assembler is None else self._assembler.held_bytes
 
     def _messages(self, data: bytes) -> list[bytes] | None:
-        """Return the messages that ``data`` completes; None if they refused the call."""
+        """Return the messages that ``data`` completes, or None if it was invalid and the call
+        failed.
+        """
         assembler = self._assembler
         if assembler is None:
             most_bytes = self._service.limits.max_message_bytes
@@ -273,9 +283,9 @@ class GrpcCall(ABC):
             return None
 
     def _hold(self, waiting_bytes: int) -> bool:
-        """Take from the budget what is kept of the request; False if that refused the call.
+        """Charge the memory budget for the buffered request; return False if the call was evicted.
 
-        ``waiting_bytes`` are of whole messages that no handler has taken yet.
+        ``waiting_bytes`` is the size of complete messages that the handler has not read yet.
         """
         more_bytes = self._held_bytes + waiting_bytes - self._budgeted_bytes
         if more_bytes:
@@ -289,11 +299,13 @@ class GrpcCall(ABC):
         return True
 
     def give_way(self) -> None:
-        """End the call because too much is held of incomplete requests."""
+        """Fail the call with RESOURCE_EXHAUSTED, because the budget for incomplete requests is used
+        up.
+        """
         self.refuse(Refused(Code.RESOURCE_EXHAUSTED, TOO_MUCH))
 
     def _decode(self, message: bytes) -> Any:
-        """Return a request; raise Refused if the bytes are none."""
+        """Decode a request message; raise GrpcError if it is malformed."""
         try:
             return self._method.decode(message)
         except Exception as error:
@@ -306,15 +318,16 @@ class GrpcCall(ABC):
     # --- the handler ---
 
     def _start(self, request: Any) -> None:
-        """Run the handler of a stream soon, with its request or the stream of them."""
+        """Schedule the handler of a streaming call, with its request or its iterator of requests."""
         self._host.owner.portions.do(self._host.asker, partial(self._start_task, request))
 
     def _start_task(self, request: Any) -> None:
-        if not (self.ended or self._host.connection.dead):  # in which case its end has its turn
+        # A closed connection resets the call later.
+        if not (self.ended or self._host.connection.dead):
             self._work = self._host.owner.create_task(self._run(request))
 
     async def _run(self, request: Any) -> None:
-        """Serve, and end the call with a status whatever happens."""
+        """Run the handler, and end the call with a status whatever happens."""
         try:
             await self._serve(request)
         except asyncio.CancelledError:
@@ -324,7 +337,7 @@ class GrpcCall(ABC):
             self._failed(error)
 
     async def _serve(self, request: Any) -> None:
-        """Let the handler answer as it likes, then end the call in good order."""
+        """Run a streaming handler, then end the call with status OK."""
         await self._method.handler(request, self._send, self._head.call)
         if not self.ended:
             if not self._headers_sent:
@@ -332,19 +345,21 @@ class GrpcCall(ABC):
             self._send_status(Code.OK, "")
 
     def refuse(self, refusal: Refused) -> None:
-        """End the call with a status; what its handler does is cancelled."""
+        """End the call with an error status and cancel its handler."""
         if not self.ended:
             self._send_status(refusal.code, refusal.text)
             self._cancel()
 
     def stopped(self) -> None:
-        """The handler was cancelled from elsewhere: the server stops."""
+        """End the call with the status for a server that is shutting down."""
         if not self.ended:
             told = self._service.calls.stopped
             self._send_status(told.code, told.text)
 
     def _failed(self, error: Exception) -> None:
-        """End the call with what the product says of an error of its handler."""
+        """End the call with the status that the ``CallObserver`` chooses for the handler's
+        exception.
+        """
         refusal = self._service.calls.refusal(self._method.path, error)
         self._send_status(refusal.code, refusal.text)
 
@@ -354,15 +369,15 @@ class GrpcCall(ABC):
 
     def _cancel(self) -> None:
         work, self._work = self._work, None
-        if isinstance(work, asyncio.Task) and not self._host.connection.dead:  # else it is its turn
+        if isinstance(work, asyncio.Task) and not self._host.connection.dead:  # else already paced
             self._host.owner.portions.do(self._host.asker, work.cancel)
         elif work is not None:
             work.cancel()
 
-    # --- what is answered ---
+    # --- sending responses ------------------------------------------------------------------------
 
     async def _send(self, message: Any) -> None:
-        """Send one response of a stream, or several; wait while too much is queued."""
+        """Send one response of a stream, or a list of them; wait while the send queue is full."""
         if self.ended:
             raise asyncio.CancelledError
         service, stream, connection = self._service, self._stream, self._host.connection
@@ -385,7 +400,7 @@ class GrpcCall(ABC):
         await self._wait_for_room()
 
     async def _wait_for_room(self) -> None:
-        """Return when the client has taken nearly all that was sent."""
+        """Wait until the client has received most of the queued responses."""
         if self._stream.queued_bytes > self._service.limits.stream_queue_bytes:
             self._room = self._host.loop.create_future()
             await self._room
@@ -397,7 +412,7 @@ class GrpcCall(ABC):
         connection.headers(self._stream, block, end=False)
 
     def _send_response(self, response: Any) -> None:
-        """Send the one response of a unary call and its status."""
+        """Send the response of a unary call, followed by its status."""
         if self.ended:
             return
         if type(response) is InPieces:
@@ -405,7 +420,7 @@ class GrpcCall(ABC):
                 self._send_pieces(response)
                 return
             response = b"".join(response)
-        # Raises if it is no message.
+        # This raises if the handler returned something other than a message.
         data = response if type(response) is bytes else response.SerializeToString()
         head, message = RESPONSE_BLOCK, PREFIX.pack(0, len(data)) + data
         if self._head.gzip:
@@ -415,7 +430,7 @@ class GrpcCall(ABC):
         self._close(Code.OK)
 
     def _send_pieces(self, pieces: InPieces) -> None:
-        """Send the one response of a unary call, which leaves as the client takes it."""
+        """Send a large unary response chunk by chunk, as flow control allows."""
         prefix = _prefix(sum(map(len, pieces)))
         self._host.connection.respond_in_pieces(
             self._stream, RESPONSE_BLOCK, [prefix, *pieces], OK_BLOCK
@@ -424,7 +439,7 @@ class GrpcCall(ABC):
         self._close(Code.OK)
 
     def _send_status(self, code: Code, text: str) -> None:
-        """End the call with trailers, which are the whole response if nothing was sent."""
+        """End the call with trailers. If nothing was sent yet, they form a trailers-only response."""
         if self.ended:
             return
         fields = [] if self._headers_sent else list(RESPONSE_HEAD)
@@ -439,7 +454,7 @@ class GrpcCall(ABC):
         self._close(code)
 
     def _close(self, code: Code) -> None:
-        """The call has its status: let go of what it holds, and tell."""
+        """Mark the call as ended, release its timer and budget, and notify the observer."""
         self.ended = True
         if self._deadline is not None:
             self._deadline.cancel()
@@ -454,7 +469,7 @@ class GrpcCall(ABC):
 
 
 def _prefix(size_bytes: int) -> bytes:
-    """Return what stands before an uncompressed message; raise Refused if that is too long."""
+    """Return the length prefix of an uncompressed message; raise GrpcError if it is too large."""
     if size_bytes > MOST_SENT_BYTES:
         text = f"trying to send message larger than max ({size_bytes} vs. {MOST_SENT_BYTES})"
         raise Refused(Code.RESOURCE_EXHAUSTED, f"grpc: {text}")
@@ -462,7 +477,7 @@ def _prefix(size_bytes: int) -> bytes:
 
 
 class RefusedCall(GrpcCall):
-    """A call that nobody serves; its request is read to nowhere."""
+    """A call that is rejected on its headers, such as one to an unknown method. It has no handler."""
 
     __slots__ = ()
 
@@ -472,21 +487,21 @@ class RefusedCall(GrpcCall):
         self.refuse(head.refusal)
 
     def body(self, data: bytes, *, ended: bool) -> None:
-        """Ignore what the client had already sent."""
+        """Discard request data that the client sent before it saw the rejection."""
 
 
 class OneRequestCall(GrpcCall):
-    """A call whose handler starts when its only request is whole."""
+    """A call with exactly one request message. Its handler starts when the request is complete."""
 
     __slots__ = ()
 
     def body(self, data: bytes, *, ended: bool) -> None:
-        """Collect the request; start the handler when the client has ended it."""
+        """Buffer the request, and start the handler when the client ends its side of the stream."""
         if self.ended:
             return
         if ended:
             self._began_s = self._host.connection.now_s
-            if self._assembler is None and len(data) >= PREFIX.size:  # as nearly always
+            if self._assembler is None and len(data) >= PREFIX.size:  # the common case
                 compressed, length = PREFIX.unpack_from(data)
                 most_bytes = self._service.limits.max_message_bytes
                 if not compressed and length == len(data) - PREFIX.size and length <= most_bytes:
@@ -508,16 +523,16 @@ class OneRequestCall(GrpcCall):
             self.refuse(NO_REQUEST)
         else:
             message, self._request = self._request, None
-            self._hold(0)  # what runs is bounded elsewhere
+            self._hold(0)  # running requests have other limits
             self._begin(message)
 
     @abstractmethod
     def _begin(self, message: bytes) -> None:
-        """Give the request to the handler."""
+        """Pass the complete request message to the handler."""
 
 
 class ServerStreamCall(OneRequestCall):
-    """One request, a stream of responses."""
+    """A gRPC call with one request and a stream of responses."""
 
     __slots__ = ()
 
@@ -531,7 +546,7 @@ class ServerStreamCall(OneRequestCall):
 
 
 class UnaryCall(OneRequestCall):
-    """One request, one response. Only a handler that is a coroutine gets a task."""
+    """A gRPC call with one request and one response. Only a coroutine handler gets a task."""
 
     __slots__ = ()
 
@@ -541,7 +556,7 @@ class UnaryCall(OneRequestCall):
             try:
                 request = method.decode(message)
             except Exception:
-                request = self._decode(message)  # says what is wrong
+                request = self._decode(message)  # raises the proper GrpcError
             work = method.handler(request, self._head.call)
         except Exception as error:
             self._failed(error)
@@ -549,7 +564,7 @@ class UnaryCall(OneRequestCall):
         self.follow(work)
 
     def follow(self, work: Awaitable[Any]) -> None:
-        """Respond with what a handler's ``work`` brings."""
+        """Send the result of ``work``, the promise or coroutine of a handler, once it is available."""
         owner = self._host.owner
         if isinstance(work, Answer):
             if work.done():
@@ -561,10 +576,11 @@ class UnaryCall(OneRequestCall):
             self._work = owner.create_task(self._run(work), begun=work)
 
     def _settled(self, answer: Answer[Any]) -> None:
-        """Tell the client what the handler's answer is."""
-        self._work = None  # the answer may be large, and its copy wait for long
+        """Send the result or error of the handler's promise, or start its retry."""
+        self._work = None  # free the result, which may be large, while its copy is queued
         if answer.error is not None and answer.goes_on:
-            giver = ASKER.set(self._host.asker)  # this moment belongs to whoever gave the answer
+            # This runs in the context of the code that resolved the promise.
+            giver = ASKER.set(self._host.asker)
             self._work = self._host.owner.create_task(self._run(answer))
             ASKER.reset(giver)
             return
@@ -576,7 +592,7 @@ class UnaryCall(OneRequestCall):
             self._failed(error)
 
     async def _serve(self, request: Any) -> None:
-        """Wait for a handler that has been called already; ``request`` is what it returned."""
+        """Await a handler that has already been called; ``request`` is the awaitable it returned."""
         response = await request
         if type(response) is Flowing:
             await self._flow(response)
@@ -584,9 +600,9 @@ class UnaryCall(OneRequestCall):
             self._send_response(response)
 
     async def _flow(self, message: Flowing) -> None:
-        """Send the one response, whose parts are made as the client takes them.
+        """Send a unary response whose parts are produced as the client receives them.
 
-        It is never compressed, which its prefix says: its length must be known before.
+        The response is never compressed, because the prefix needs its length in advance.
         """
         left_bytes = message.size_bytes
         async with aclosing(message.parts) as parts:
@@ -595,7 +611,7 @@ class UnaryCall(OneRequestCall):
                 self._start_headers()
                 self._host.connection.data(self._stream, prefix, end=False)
             async for part in parts:
-                if self.ended:  # and this task's turn to be cancelled is still to come
+                if self.ended:  # the paced cancellation of this task is still pending
                     raise asyncio.CancelledError
                 left_bytes -= sum(map(len, part))
                 self._host.connection.part(self._stream, part)
@@ -607,10 +623,10 @@ class UnaryCall(OneRequestCall):
 
 
 class BidiCall(GrpcCall):
-    """Two independent streams of messages.
+    """A bidirectional streaming gRPC call.
 
-    The handler starts at once. One that has nothing to do before the first message starts with that
-    if the connection has many streams: those on which nothing is asked should cost little.
+    The handler normally starts immediately. On a connection with many streams, a handler that only
+    waits for its first request starts when that request arrives, so unused streams cost little.
     """
 
     __slots__ = (
@@ -626,7 +642,7 @@ class BidiCall(GrpcCall):
         super().__init__(host, service, stream, head)
         self._queue: deque[bytes] = deque()
         self._queued_bytes = 0
-        self._held_back_bytes = 0  # that the client's window still lacks
+        self._held_back_bytes = 0  # received, but not yet returned to the window
         self._client_done = False
         self._arrived: asyncio.Future[None] | None = None
         few = len(host.connection.streams) <= STREAMS_STARTED_AT_ONCE
@@ -635,7 +651,7 @@ class BidiCall(GrpcCall):
             self._start(self._requests())
 
     def body(self, data: bytes, *, ended: bool) -> None:
-        """Queue what arrived; the window opens again as the handler takes it."""
+        """Queue the received messages. The flow-control window reopens as the handler reads them."""
         if self.ended:
             return
         messages = self._messages(data)

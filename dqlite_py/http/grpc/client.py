@@ -1,6 +1,7 @@
-"""gRPC's side of a client without I/O: one call at a time on a connection of HTTP/2.
+"""A minimal gRPC client that makes one call at a time on an HTTP/2 connection.
 
-Bytes that came go in, messages come out. Source: gRPC over HTTP2, RFC 9113.
+``GrpcClientConnection`` does no I/O; the SQL driver and the shell supply the socket. ``call_unary``
+adds an asyncio connection for a server that joins. References: "gRPC over HTTP2" and RFC 9113.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ NO_GRPC = "the server does not speak gRPC"
 MESSAGE_MAX_BYTES = 2**31 - 1
 UNARY_RESPONSE_MAX_BYTES = 1 << 20
 _READ_BYTES = 1 << 16
-WINDOW_BYTES = 1 << 20  # that may be on their way to who reads slowly
+WINDOW_BYTES = 1 << 20  # the most data in flight to a slow reader
 GREETING = (
     frames.PREFACE
     + frames.settings([(settings.ENABLE_PUSH, 0), (settings.INITIAL_WINDOW_SIZE, WINDOW_BYTES)])
     + frames.window_update(0, WINDOW_BYTES - frames.DEFAULT_WINDOW_BYTES)
 )
-# gRPC over HTTP2, "Errors"; every other code is INTERNAL.
+# See gRPC over HTTP2, "Errors". Every other reset code maps to INTERNAL.
 RESETS = {
     ErrorCode.REFUSED_STREAM: Code.UNAVAILABLE,
     ErrorCode.CANCEL: Code.CANCELLED,
@@ -54,55 +55,59 @@ _PREFIX = PREFIX.format[1:]
 
 
 class Ended(NamedTuple):
-    """The headers of a whole answer: as they came, and what they say."""
+    """The header blocks of a successful response, used to recognize the next response cheaply."""
 
     headers: bytes
     trailers: bytes
     fields: dict[bytes, bytes]
-    opening: Struct  # both headers and that of the only message
+    opening: Struct  # the HEADERS frame, the DATA frame header and the message prefix
     ending: Struct
 
 
 def _opening(block: bytes) -> Struct:
-    """Return what packs a frame of headers, and the beginning of one with a whole message."""
+    """Return a Struct for a HEADERS frame with ``block``, a DATA frame header and a message prefix."""
     return Struct(f"{_HEAD}{len(block)}s{_HEAD[1:]}{_PREFIX}")
 
 
 class Exchange:
-    """The calls of one connection (`framer.FrameReceiver`); ``take`` returns what is to be sent."""
+    """The client side of a gRPC connection, without I/O. It runs one call at a time.
+
+    Pass received bytes to ``feed``, read responses from ``messages``, and write the result of
+    ``data_to_send`` to the socket. It implements ``FrameReceiver``.
+    """
 
     def __init__(self, host: str, *, secure: bool, max_bytes: int = MESSAGE_MAX_BYTES) -> None:
         self.messages: deque[bytes] = deque()
-        self.ended = True  # the call; there is none yet
-        self.usable = True  # for one more call
-        self.why_not = ""  # why not, if it is not
-        self.output = [GREETING]  # for the server
-        self.unsent = bytearray()  # what its windows have no room for yet
+        self.ended = True  # also before the first call
+        self.usable = True  # for another call
+        self.why_not = ""  # set when it is no longer reusable
+        self.output = [GREETING]  # encoded frames for the server
+        self.unsent = bytearray()  # request bytes that wait for flow control
         self.was_reset = False  # the call ended with a stream error instead of a status
         self._max_bytes = max_bytes
         self._host = host.encode()
         self._scheme = b"https" if secure else b"http"
-        self._asked: tuple[str, Metadata] | None = None  # last
-        self._head: tuple[tuple[bytes, bytes], ...] = ()  # of that call
-        self._block, self._opening = b"", _opening(b"")  # of that head
+        self._asked: tuple[str, Metadata] | None = None  # its path and metadata
+        self._head: tuple[tuple[bytes, bytes], ...] = ()  # of the last call
+        self._block, self._opening = b"", _opening(b"")  # those headers, encoded
         self._encoder = HeaderEncoder()
         self._decoder = HeaderDecoder()
         self._framer = Framer(settings.H2Limits(), self)
-        self._framer.feed(frames.PREFACE)  # it is made for a server, which this opens
+        self._framer.feed(frames.PREFACE)  # the parser expects a client's preface first
         self._stream_id = -1
         self._window = self._first_window = self._stream_window = frames.DEFAULT_WINDOW_BYTES
         self._half_closes = False
         self._failure: tuple[Code, str] | None = None
         self._consumed_bytes = 0
-        self._blocks: list[bytes] = []  # of headers that the call's answer had
-        self._usual: Ended | None = None  # what the last answer that ended well had
+        self._blocks: list[bytes] = []  # header blocks of the current response
+        self._usual: Ended | None = None  # from the last successful response
 
-    # --- what the caller wants --------------------------------------------------------------
+    # --- methods for the caller -------------------------------------------------------------------
     def begin(self, path: str, metadata: Metadata) -> None:
-        """Begin a call; the one before has ended or is forgotten.
+        """Start a call. The previous call must have ended or been cancelled.
 
-        The server is told no deadline: whoever waits no longer hangs up. So the fields of a method
-        are always the same, and both sides need not read or write them again.
+        No deadline is sent; a caller that stops waiting cancels the call or disconnects. The
+        headers of a method are therefore always identical, and both sides can cache them.
         """
         self._stream_id += 2
         self._open()
@@ -127,7 +132,7 @@ class Exchange:
             self.output += frames.header_frames(block, self._stream_id, most, end_stream=False)
 
     def _open(self) -> None:
-        """Forget the call before."""
+        """Clear the state of the previous call."""
         self._assembler: Assembler | None = None
         self._fields: dict[bytes, bytes] = {}
         self._blocks = []
@@ -138,7 +143,10 @@ class Exchange:
         self._failure, self.ended, self._half_closes = None, False, False
 
     def send(self, message: bytes, *, last: bool) -> None:
-        """Send a request, as far as the server has room; the rest follows by itself."""
+        """Send a request message.
+
+        The part that flow control holds back follows as the window opens.
+        """
         data = framed(message, gzip=False)
         self._half_closes = last
         room = min(frames.DEFAULT_FRAME_BYTES, self._window, self._stream_window)
@@ -149,9 +157,12 @@ class Exchange:
             self._send_piece(data)
 
     def repeat(self, path: str, metadata: Metadata, message: bytes) -> bytes:
-        """Return the bytes of a call like the last one; empty if this is another, or has no room.
+        """Fast path: return the encoded unary call if its method and metadata equal the last
+        call's.
 
-        What comes is given to ``repeated`` and, if that returns None, to ``feed``.
+        Returns empty bytes if they differ or the request does not fit one frame and the windows.
+        Pass the received bytes to ``decode_repeated_response``, and to ``feed`` if that returns
+        None.
         """
         block, opening, counted = self._block, self._opening, len(message) + PREFIX.size
         if (
@@ -174,7 +185,9 @@ class Exchange:
         return head + message
 
     def repeated(self, data: bytes) -> bytes | None:
-        """Return the answer to a repeated call if it has come at once."""
+        """Return the response message of a repeated call, or None unless ``data`` is exactly that
+        response.
+        """
         answer = None if self._usual is None else self._message_of(data, self._usual)
         if answer is None:
             self._open()
@@ -183,26 +196,26 @@ class Exchange:
 
     @property
     def is_greeted(self) -> bool:
-        """Tell whether the server has said that it is there, as it does before anything else."""
+        """Whether the server's first SETTINGS frame has arrived, which shows that it is responsive."""
         return self._framer.settled
 
     def cancel(self) -> None:
-        """Give the call up; what still comes of it is passed over."""
+        """Cancel the current call. Frames that still arrive for it are ignored."""
         if not self.ended:
             self.ended = True
             self.output.append(frames.rst_stream(self._stream_id, ErrorCode.CANCEL))
 
     def ping(self) -> None:
-        """Ask for a sign of life."""
+        """Queue a PING frame to check that the server is alive."""
         self.output.append(frames.ping(b"alive?  ", acknowledges=False))
 
     def take(self) -> bytes:
-        """Return what is to be sent now."""
+        """Return and clear the bytes that must be written to the socket."""
         output, self.output = self.output, []
         return b"".join(output)
 
     def feed(self, data: bytes) -> None:
-        """Take what came; an empty ``data`` is the end of the connection."""
+        """Process received bytes. Empty ``data`` means that the server closed the connection."""
         if self._usual is not None and self._take_whole(data, self._usual):
             return
         try:
@@ -215,14 +228,15 @@ class Exchange:
             self._fail(Code.UNAVAILABLE, f"{NO_GRPC}: {error}")
 
     def _take_whole(self, data: bytes, usual: Ended) -> bool:
-        """Take an answer that has come at once, as most do; tell whether it is one.
+        """Accept a complete response that matches the template without parsing frames; return
+        success.
 
-        Where two processes take turns, little of the code is in the processor's caches: each step
-        that is left out counts several times.
+        When client and server alternate on a CPU, their code is rarely in the CPU caches, so each
+        skipped step saves much more than a microbenchmark suggests.
         """
         if self.ended or self._fields:
             return False
-        self.ended = True  # before its bytes are counted: an ended call needs no window
+        self.ended = True  # first, because an ended call needs no window update
         message = self._message_of(data, usual)
         if message is None:
             self.ended = False
@@ -232,7 +246,9 @@ class Exchange:
         return True
 
     def _message_of(self, data: bytes, usual: Ended) -> bytes | None:
-        """Return the message if ``data`` is a whole answer like the one before."""
+        """Return the message if ``data`` is one complete response with the template's header
+        blocks.
+        """
         headers, trailers, _, opening, ending = usual
         stream_id, known = self._stream_id, self._decoder.known
         begins, ends = opening.size, len(data) - ending.size
@@ -251,7 +267,7 @@ class Exchange:
                 ending.pack(0, len(trailers), frames.HEADERS, LAST, stream_id, trailers)
             )
             or self._framer.mid_frame
-            or headers not in known  # else they may mean something else by now
+            or headers not in known  # otherwise the HPACK table may have changed
             or trailers not in known
         ):  # fmt: skip
             return None
@@ -259,7 +275,7 @@ class Exchange:
         return data[begins:ends]
 
     def check(self) -> None:
-        """Raise Refused unless the call, which has ended, ended well."""
+        """Raise GrpcError unless the call, which must have ended, succeeded."""
         if self._failure is not None:
             raise Refused(*self._failure)
         if self._usual is not None and self._fields is self._usual.fields:
@@ -278,9 +294,9 @@ class Exchange:
             ending = Struct(f"{_HEAD}{len(trailers)}s")
             self._usual = Ended(headers, trailers, self._fields, _opening(headers), ending)
 
-    # --- what the server does (`framer.FrameReceiver`) --------------------------------------
+    # --- frames from the server (``FrameReceiver``) -----------------------------------------------
     def on_data(self, stream_id: int, data: bytes, *, counted: int, ended: bool) -> None:
-        """Take a piece of an answer, and let as much follow."""
+        """Process a chunk of the response body, and return its size to the flow-control window."""
         self._count(counted)
         if stream_id == self._stream_id and not self.ended:
             if self._assembler is None:
@@ -291,19 +307,19 @@ class Exchange:
     def on_fields(
         self, stream_id: int, block: bytes, *, depends_on: int | None, ended: bool
     ) -> None:
-        """Take headers or trailers."""
+        """Process the headers or trailers of a response."""
         del depends_on
-        fields = self._decoder.decode(block)  # of any call, to keep in step with the server
+        fields = self._decoder.decode(block)  # even for an old call, to keep HPACK in sync
         if stream_id == self._stream_id and not self.ended:
             self._blocks.append(block)
             self._fields.update(fields)
             self.ended = ended
 
     def on_priority(self, stream_id: int, depends_on: int) -> None:
-        """Servers have no use for it."""
+        """Ignore a PRIORITY frame."""
 
     def on_reset(self, stream_id: int, code: int) -> None:
-        """The server gave a call up; after its whole answer, that is no failure."""
+        """Fail the current call if the server resets it before the response is complete."""
         if stream_id == self._stream_id and not self.ended:
             known = code in ErrorCode.__members__.values()
             self.was_reset = True
@@ -311,7 +327,7 @@ class Exchange:
             self._end(status, f"the server gave the call up ({code})")
 
     def on_settings(self, payload: bytes) -> None:
-        """Heed the window and acknowledge."""
+        """Apply the server's window size and header table size, and acknowledge the SETTINGS frame."""
         for identifier, value in settings.parse(payload):
             if identifier == settings.INITIAL_WINDOW_SIZE:
                 self._stream_window += value - self._first_window
@@ -322,17 +338,17 @@ class Exchange:
         self._pump()
 
     def on_ping(self, payload: bytes, *, acknowledges: bool) -> None:
-        """Give a sign of life."""
+        """Acknowledge a PING frame from the server."""
         if not acknowledges:
             self.output.append(frames.ping(payload, acknowledges=True))
 
     def on_goaway(self, code: int) -> None:
-        """The server leaves; it may still answer."""
+        """Mark the connection as not reusable. The server may still finish the current call."""
         del code
         self.usable, self.why_not = False, "the server leaves"
 
     def on_window_update(self, stream_id: int, increment: int) -> None:
-        """Send what there is room for now."""
+        """Increase a send window, and send the request data that was waiting for it."""
         if stream_id == 0:
             self._window += increment
         elif stream_id == self._stream_id:
@@ -340,14 +356,14 @@ class Exchange:
         self._pump()
 
     def on_nothing(self) -> None:
-        """Nothing."""
+        """Ignore a SETTINGS acknowledgement or a frame of unknown type."""
 
     def on_broken_stream(self, broken: StreamBroken) -> None:
-        """Of the one call: it has failed."""
+        """Fail the current call and the connection after an invalid frame on a stream."""
         self.was_reset = True
         self._fail(Code.INTERNAL, f"{NO_GRPC}: {broken}")
 
-    # --- ------------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
     def _pump(self) -> None:
         while self.unsent and not self.ended:
             room = min(frames.DEFAULT_FRAME_BYTES, self._window, self._stream_window)
@@ -364,7 +380,7 @@ class Exchange:
         self.output.append(frames.frame(frames.DATA, flags, self._stream_id, piece))
 
     def _count(self, taken_bytes: int) -> None:
-        """Let as much follow as was taken, now and then."""
+        """Count received data, and send WINDOW_UPDATE frames once half of the window is used."""
         self._consumed_bytes += taken_bytes
         if self._consumed_bytes >= WINDOW_BYTES // 2:
             self.output.append(frames.window_update(0, self._consumed_bytes))
@@ -373,7 +389,7 @@ class Exchange:
             self._consumed_bytes = 0
 
     def _fail(self, code: Code, detail: str) -> None:
-        """End the connection, and the call if there is one."""
+        """Mark the connection as unusable, and fail the current call if there is one."""
         self.usable, self.why_not = False, detail
         if not self.ended:
             self._end(code, detail)

@@ -1,4 +1,7 @@
-"""How messages and statuses travel (gRPC over HTTP2, "Length-Prefixed-Message", "Responses")."""
+"""Framing of gRPC messages and encoding of status messages.
+
+Reference: gRPC over HTTP2, "Length-Prefixed-Message" and "Responses".
+"""
 
 from __future__ import annotations
 
@@ -10,23 +13,24 @@ from typing import NamedTuple
 from dqlite_py.http.grpc.service import Code, Refused
 
 PREFIX = struct.Struct(">BL")
-GZIP_WINDOW_BITS = 31  # zlib's way of saying: with gzip's header and trailer
+GZIP_WINDOW_BITS = 31  # selects the gzip format in zlib
 GZIP_LEVEL = 1
 
 
 class InPieces(list[bytes]):
-    """An encoded message that is large: its pieces, to be written one after the other.
+    """A large encoded message, as a list of chunks that are sent in order.
 
-    Whoever makes it does so on a thread; the event loop never copies the whole.
+    A worker thread builds it, and the event loop never copies the whole message.
     """
 
     __slots__ = ()
 
 
 class Flowing(NamedTuple):
-    """An encoded message too large to be held: its length, and its parts.
+    """An encoded message that is too large to hold in memory: its size and a generator of its
+    parts.
 
-    The next part is asked for when the client has taken those before, nearly.
+    The next part is requested when the client has received most of the previous ones.
     """
 
     size_bytes: int
@@ -34,10 +38,10 @@ class Flowing(NamedTuple):
 
 
 class Assembler:
-    """Cuts a body into messages, holding at most one incomplete message.
+    """Splits a gRPC body into messages, buffering at most one incomplete message.
 
-    Raises Refused for messages longer than ``most_bytes``, as soon as their prefix is known, and
-    for compressed ones that the call's encoding does not explain.
+    Raises GrpcError for a message larger than ``max_bytes`` as soon as its prefix arrives, and for
+    a compressed message in a call that declared no compression.
     """
 
     __slots__ = ("_gzip", "_held", "_most_bytes", "_needed_bytes")
@@ -45,12 +49,12 @@ class Assembler:
     def __init__(self, most_bytes: int, *, gzip: bool) -> None:
         self._most_bytes = most_bytes
         self._gzip = gzip
-        self._held = bytearray()  # one, however small the pieces that come
-        self._needed_bytes = PREFIX.size  # to know more than now
+        self._held = bytearray()  # a single buffer, so tiny frames add no overhead
+        self._needed_bytes = PREFIX.size  # buffer size at which parsing can continue
 
     @property
     def held_bytes(self) -> int:
-        """The bytes of the incomplete message that are kept here."""
+        """The number of buffered bytes of the incomplete message."""
         return len(self._held)
 
     def feed(self, data: bytes) -> list[bytes]:
@@ -109,7 +113,7 @@ class Assembler:
             raise Refused(
                 Code.INTERNAL, "grpc: failed to decompress the received message: unexpected EOF"
             )
-        if inflater.unused_data:  # half a message would have another meaning
+        if inflater.unused_data:  # decoding only the first gzip member would change the message
             raise Refused(
                 Code.INTERNAL, "grpc: failed to decompress the received message: more than one"
             )
@@ -117,7 +121,7 @@ class Assembler:
 
 
 def framed(data: bytes, *, gzip: bool) -> bytes:
-    """Return a message with its prefix, compressed if the client asked in that encoding."""
+    """Return a message with its length prefix, compressed if ``gzip`` is set."""
     if gzip:
         deflater = zlib.compressobj(GZIP_LEVEL, zlib.DEFLATED, GZIP_WINDOW_BITS)
         packed = deflater.compress(data) + deflater.flush()
@@ -126,9 +130,10 @@ def framed(data: bytes, *, gzip: bool) -> bytes:
 
 
 def percent_encoded(text: str) -> bytes:
-    """Return a status message as a field value: all but printable ASCII is escaped.
+    """Percent-encode a status message for the ``grpc-message`` header, keeping printable ASCII.
 
-    So are blanks if one stands at an end, where a field value has none (RFC 9113 section 8.2.1).
+    Spaces are encoded too if the text starts or ends with one, which a header value must not (RFC
+    9113 section 8.2.1).
     """
     raw = text.encode("utf-8", "replace")
     bare = raw == raw.strip(b" ")

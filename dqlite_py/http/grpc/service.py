@@ -1,4 +1,4 @@
-"""What a gRPC server serves: methods, what their handlers know of a call, statuses and limits."""
+"""The interface between the gRPC server and the application: methods, statuses and limits."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Any, Protocol
 from dqlite_py.http.budget import Budget
 from dqlite_py.records import dataclass
 
-# What a streaming handler sends with: a message, bytes that already are one, or a list of such
-# bytes. It returns when the transport has taken them, which is how a slow client slows its own
-# handler only.
+# The function with which a streaming handler sends a message, an encoded message, or a list of
+# encoded messages. It waits while the send queue is full, so a slow client slows only its own
+# handler.
 Send = Callable[[Any], Awaitable[None]]
 
 
 class Code(IntEnum):
-    """gRPC status codes, by their numbers on the wire."""
+    """The gRPC status codes, with their numbers on the wire."""
 
     OK = 0
     CANCELLED = 1
@@ -39,7 +39,7 @@ class Code(IntEnum):
 
 
 class Refused(Exception):
-    """A call that ends before, or without, its handler: ``code`` and ``text`` go to the client."""
+    """A gRPC status other than OK, with its ``code`` and its message in ``text``."""
 
     def __init__(self, code: Code, text: str) -> None:
         super().__init__(f"{code.name}: {text}")
@@ -48,7 +48,7 @@ class Refused(Exception):
 
 
 class Kind(StrEnum):
-    """How many messages flow in each direction."""
+    """Whether a gRPC method is unary, server-streaming or bidirectional."""
 
     UNARY = "unary"
     SERVER_STREAM = "server_stream"
@@ -57,20 +57,20 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """What a handler may know of the call besides its messages.
+    """Information about a gRPC call that its handler receives in addition to the request.
 
-    ``metadata`` has lower-case keys; of a repeated key the first value is kept, and values of keys
-    that end in ``-bin`` are bytes, as are those that are not UTF-8. A call that the client gives
-    up, or whose deadline passes, cancels the handler's task.
+    ``metadata`` has lower-case keys, and keeps the first value of a repeated key. A value is bytes
+    if its key ends in ``-bin`` or it is not UTF-8. The handler's task is cancelled when the client
+    cancels the call or its deadline passes.
     """
 
     metadata: Mapping[str, str | bytes] = field(default_factory=dict)
-    remaining_s: float | None = None  # until the client's deadline, when the call arrived
+    remaining_s: float | None = None  # time until the deadline, as of the call's arrival
     certificate_name: str | None = None  # the common name in the client's verified certificate
-    client: str = ""  # the client's address
-    caller: Any = None  # who calls, as the server's own checks have found out
-    takes_flowing: bool = False  # whether a unary handler may answer with `messages.Flowing`
-    is_restricted: bool = False  # whether those checks found a caller who is no administrator
+    client: str = ""
+    caller: Any = None  # the identity that the application has authenticated
+    takes_flowing: bool = False  # a unary handler may return a ``LazyMessage``
+    is_restricted: bool = False  # the authenticated caller is not an administrator
 
 
 AtOnce = Callable[[bytes, Call], bytes | Awaitable[Any] | None]
@@ -78,53 +78,57 @@ AtOnce = Callable[[bytes, Call], bytes | Awaitable[Any] | None]
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """One method: ``handler`` has the signature that ``kind`` asks for.
+    """A gRPC method with its handler, whose signature depends on ``kind``.
 
-    unary: ``(request, Call) -> response``; server_stream: ``(request, Send, Call)``; bidi:
-    ``(AsyncIterator of requests, Send, Call)``. A unary handler may be a plain function that raises
-    or returns an `Answer`, for which no task is made. ``decode`` makes a request of its bytes and
-    raises if they are none; a response is bytes or has ``SerializeToString``.
+    - Unary: ``(request, CallContext) -> response``.
+    - Server streaming: ``(request, SendResponse, CallContext)``.
+    - Bidirectional: ``(AsyncIterator of requests, SendResponse, CallContext)``.
+
+    A unary handler may be a plain function that raises or returns a ``Promise``; it then needs no
+    task. ``decode`` parses a request and raises if it is malformed. A response is bytes or has
+    ``SerializeToString``.
     """
 
     path: str  # "/package.Service/Method"
     kind: Kind
     decode: Callable[[bytes], Any]
     handler: Callable[..., Awaitable[Any]]
-    client_first: bool = False  # a bidi handler that does nothing before the first request
-    # Of a unary method without effect: returns the encoded response, what brings one, or None if
-    # the handler has to.
+    client_first: bool = False  # the bidi handler is idle until then
+    # Only for unary methods without side effects. It returns the encoded response, an awaitable of
+    # it, or None to fall back to ``handler``.
     at_once: AtOnce | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class GrpcLimits:
-    """Limits of calls; those of connections are `H2Limits`."""
+    """Limits of gRPC calls. The limits of a connection are in ``H2Limits``."""
 
     max_message_bytes: int = (
         2 * 1024 * 1024
-    )  # received; what is sent has no limit (etcd's defaults)
-    stream_queue_bytes: int = 64 * 1024  # of a stream's responses, beyond which its handler waits
-    partial_bytes: int = 64 * 1024 * 1024  # of incomplete requests, over all connections
+    )  # for requests; responses are unlimited (etcd's defaults)
+    stream_queue_bytes: int = 64 * 1024  # of queued responses, beyond which the handler waits
+    partial_bytes: int = 64 * 1024 * 1024  # across all connections
 
 
 class Calls(Protocol):
-    """What a product makes of its calls. None of it may raise."""
+    """The application's hooks into gRPC calls: counters and error mapping. No method may raise."""
 
-    begun: dict[str, int]  # by the path of their method; every method is in it, as in the next two
-    received: dict[str, int]  # messages, of calls that may bring many
-    sent: dict[str, int]  # messages, of calls that may answer with many
-    stopped: Refused  # what clients are told whose calls the end of the server cuts off
+    # All three counters are keyed by method path, and have an entry for every method.
+    begun: dict[str, int]
+    received: dict[str, int]  # of streaming requests
+    sent: dict[str, int]  # of streaming responses
+    stopped: Refused  # the status of calls that a shutdown interrupts
 
     def refusal(self, path: str, error: Exception) -> Refused:
-        """Return what the client is told of an error that a handler raised."""
+        """Return the gRPC status for an exception that the handler of ``path`` raised."""
 
     def handled(self, path: str, code: Code, taken_s: float, client: str, /) -> None:
-        """Take note of a finished call of the client at an address."""
+        """Record a finished call with its status, its duration and the client's address."""
 
 
 @dataclass(frozen=True, slots=True)
 class GrpcService:
-    """The methods by path, and what all their calls share."""
+    """The gRPC methods of a server by path, and the state that all their calls share."""
 
     methods: Mapping[bytes, Method]
     calls: Calls
@@ -133,5 +137,5 @@ class GrpcService:
 
 
 def each(sent: Any) -> list[Any]:
-    """Return the single messages of what a handler has sent at once."""
+    """Return the argument of a ``SendResponse`` call as a list of messages."""
     return sent if type(sent) is list else [sent]

@@ -1,4 +1,4 @@
-"""The client's deadline as it travels: ``grpc-timeout`` (gRPC over HTTP2, "Timeout")."""
+"""Parsing of the ``grpc-timeout`` header, the client's deadline (gRPC over HTTP2, "Timeout")."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _UNIT_S = {
 
 
 def seconds(value: bytes) -> float:
-    """Return the seconds of a ``grpc-timeout``; raise Refused if it is not one."""
+    """Return the value of a ``grpc-timeout`` header in seconds; raise GrpcError if it is malformed."""
     unit_s = _UNIT_S.get(value[-1]) if value else None
     digits = value[:-1]
     if unit_s is None or not 1 <= len(digits) <= MAX_DIGITS or not digits.isdigit():

@@ -1,8 +1,9 @@
-"""Calls that come whole and can be answered at once, as those of a client that waits for each.
+"""Fast path for unary gRPC calls that arrive in a single read with previously seen headers.
 
-Where two processes take turns, little of the code is in the processor's caches, so each step
-between a request and its answer counts several times. Such a call needs none of what makes other
-calls wait, flow and end: one look tells that it is like one before, and its answer is one piece.
+This is the pattern of a client that waits for each response. When client and server alternate on a
+CPU, their code is rarely in the CPU caches, so every step between request and response is costly.
+Such a call needs no stream object, queue or flow-control wait: one cache lookup recognizes it, and
+its response is a single write.
 """
 
 from __future__ import annotations
@@ -24,9 +25,11 @@ _LAST: Final = frames.END_HEADERS | frames.END_STREAM
 def answer(
     host: Host, service: GrpcService, data: bytes, now_s: float, write: Callable[[bytes], object]
 ) -> bool:
-    """Answer ``data`` by ``write`` if it is such a call, and tell; else the connection has to.
+    """Serve ``data`` if it is a fast-path call; return False if the connection must parse it
+    instead.
 
-    Nothing is written now if its handler returns an answer to come.
+    The response goes to ``write`` immediately, unless the method returns an awaitable. In that case
+    a stream is opened, and the response follows on the general path.
     """
     connection = host.connection
     request = connection.whole_request(data)
@@ -45,7 +48,7 @@ def answer(
         return False
     try:
         found = method.at_once(data[message_at:], call_head.call)
-    except Exception:  # the handler meets it again, and its client is told
+    except Exception:  # the general path hits the same error and reports it
         return False
     if found is None:
         return False
@@ -55,7 +58,7 @@ def answer(
         return True
     size = len(found)
     if not connection.answers_whole(stream_id, len(data) - body_at, size + PREFIX.size, now_s):
-        return False  # it has no effect, and is asked again
+        return False  # the method has no side effects, so the general path can repeat it
     before = _BEFORE.pack(
         0, len(RESPONSE_BLOCK), frames.HEADERS, frames.END_HEADERS, stream_id, RESPONSE_BLOCK,
         0, size + PREFIX.size, frames.DATA, 0, stream_id,

@@ -1,1 +1,1 @@
-"""HTTP/2 (RFC 9113) and HPACK (RFC 7541) for a server, without I/O and without a clock."""
+"""The HTTP/2 protocol (RFC 9113) and HPACK (RFC 7541), without I/O and without a clock."""

@@ -1,8 +1,8 @@
-"""The server's side of one HTTP/2 connection, without I/O and without a clock (RFC 9113).
+"""The server-side state machine of one HTTP/2 connection, without I/O or a clock (RFC 9113).
 
-Bytes go in through `receive`, with the time; what they mean is told to a `Receiver`, and bytes to
-send are fetched with `take`. A peer that breaks the rules gets RST_STREAM or GOAWAY, and nothing
-is ever raised for what a peer does.
+The owner passes received bytes and the current time to ``receive``, gets events through its
+``H2EventHandler``, and writes the result of ``data_to_send`` to the socket. A peer that violates
+the protocol gets RST_STREAM or GOAWAY; no input makes the connection raise.
 """
 
 from __future__ import annotations
@@ -31,42 +31,56 @@ from dqlite_py.http.h2.settings import (
 )
 
 MAX_REASON_BYTES = 200
-BOMB_TIMES = 4  # as many times what was announced, a header list is an attack and no mistake
-MOST_FRAME_BYTES = 16_384  # larger ones would let one stream hold up the others
-MOST_RESETS = 10_000  # as many as one change of leader can end at once
+BOMB_TIMES = 4  # a header list this many times over the limit is treated as an attack
+MOST_FRAME_BYTES = 16_384  # larger frames would let one stream delay the others
+MOST_RESETS = 10_000  # one leader change can end this many streams at once
 MOST_GAPS = 100
 _WHOLE_HEAD = [frames.HEADERS, frames.END_HEADERS]
 _WHOLE_BODY = [frames.DATA, frames.END_STREAM]
 
 
 class StreamCall(Protocol):
-    """What the owner makes of a request. None of these may raise."""
+    """The application's object for one HTTP/2 request. No method may raise."""
 
     def body(self, data: bytes, *, ended: bool) -> None:
-        """A piece of the request's body came. Give its bytes back with `Connection.consumed`."""
+        """Process a chunk of the request body.
+
+        Call ``H2Connection.acknowledge_data`` once it is consumed.
+        """
 
     def drained(self) -> None:
-        """Something that was queued for the stream has been sent."""
+        """Called after some of the stream's queued response data has been sent."""
 
 
 class Receiver(Protocol):
-    """The owner of a connection. None of these may raise."""
+    """Receives the events of an ``H2Connection``. No method may raise."""
 
     def request(self, stream: Stream) -> None:
-        """A request began: its fields are in ``stream.head``, what serves it goes to ``call``."""
+        """Start serving a new request, whose headers are in ``stream.head``.
+
+        Must set ``stream.handler``.
+        """
 
     def reset(self, stream: Stream, code: int) -> None:
-        """The stream is gone: the peer, or the rules, reset it."""
+        """Called when a stream is reset by the peer, by a protocol error or by the end of the
+        connection.
+        """
 
     def pong(self, payload: bytes) -> None:
-        """The peer acknowledged a PING."""
+        """Called when the peer acknowledges a PING frame."""
 
     def broken(self, code: ErrorCode, reason: str) -> None:
-        """The connection is over: send what `take` returns, and close."""
+        """Called when the connection has ended.
+
+        Write the result of ``data_to_send``, then close the socket.
+        """
 
 
 class Connection:
-    """The state of one connection. Not to be used after `Receiver.broken` but for `take`."""
+    """The server-side state of one HTTP/2 connection.
+
+    After ``H2EventHandler.on_connection_failed``, only ``data_to_send`` may be called.
+    """
 
     def __init__(self, limits: H2Limits, receiver: Receiver, now_s: float) -> None:
         self._limits = limits
@@ -75,7 +89,7 @@ class Connection:
         self.encoder = HeaderEncoder()
         self._heads = HeadReader()
         self._large_heads = LargeHeads(limits.large_heads_bytes)
-        self.strained: set[Guard] = set()  # of those that follow; see `suspect`
+        self.strained: set[Guard] = set()  # a subset of those below; see ``is_throttled``
         told = (self.strained, now_s)
         self._idle_frames = Guard(limits.idle_frames, "frames that carry nothing", *told)
         self._resets = Guard(limits.resets, "reset streams", *told)
@@ -84,24 +98,24 @@ class Connection:
             limits.ping_interval_s, limits.ping_interval_without_streams_s, limits.ping_strikes
         )
         self.sender = Sender(limits.output_bytes, self._idle_frames, self._pings)
-        self.take = self.sender.take  # returns the bytes to send now, and forgets them
+        self.take = self.sender.take
         self.streams: dict[int, Stream] = {}
         self.last_stream_id = 0
-        self._refuse_after: int | None = None  # streams above it are refused: we are leaving
+        self._refuse_after: int | None = None  # set at shutdown: higher stream ids are refused
         self._past = PastStreams()
         self._framer = Framer(limits, self)
-        # Since when the peer owes the rest of a frame, or its first SETTINGS.
+        # Since when the rest of a frame, or the peer's first SETTINGS frame, has been outstanding.
         self.owes_since_s: float | None = now_s
         self.dead = False
         self._window = max(limits.connection_window_bytes, frames.DEFAULT_WINDOW_BYTES)
         self._owed_bytes = 0
-        self.now_s = now_s  # when the peer was last heard
+        self.now_s = now_s
         self.sender.control(limits.announced())
 
-    # --- what the owner calls ---
+    # --- methods for the owner --------------------------------------------------------------------
 
     def receive(self, data: bytes, now_s: float) -> None:
-        """Take bytes from the peer, as they came; ``now_s`` is any steady clock."""
+        """Process bytes from the peer. ``now_s`` is a reading of any monotonic clock."""
         if self.dead:
             return
         self.now_s = now_s
@@ -117,21 +131,21 @@ class Connection:
 
     @property
     def settled(self) -> bool:
-        """Whether the peer has shown that it speaks HTTP/2."""
+        """Whether the peer has sent its preface and its first SETTINGS frame."""
         return self._framer.settled
 
     def suspect(self, now_s: float) -> bool:
-        """Whether the peer has used up a good part of what it may do to no purpose."""
+        """Return whether the peer is using up a flood limit, and should get less processing time."""
         self.strained -= {one for one in self.strained if not one.is_strained(now_s)}
         return bool(self.strained)
 
     @property
     def refusing(self) -> bool:
-        """Whether new streams are refused: `leave` was called."""
+        """Whether ``refuse_new_streams`` has been called."""
         return self._refuse_after is not None
 
     def consumed(self, stream: Stream, size_bytes: int) -> None:
-        """Give back to the peer what the owner has taken of a stream's body."""
+        """Return consumed request bytes to the stream's flow-control window."""
         if stream.ended_there or stream.id not in self.streams:
             return
         stream.owed_bytes += size_bytes
@@ -141,30 +155,33 @@ class Connection:
             stream.owed_bytes = 0
 
     def headers(self, stream: Stream, block: bytes, *, end: bool) -> None:
-        """Send response fields, encoded by `encoder`; ``end`` makes them the last."""
+        """Send a header block that ``encoder`` produced. With ``end``, it ends the response."""
         self.sender.headers(stream, block, end=end)
         if end:
             self._ended_here(stream)
 
     def data(self, stream: Stream, payload: bytes, *, end: bool) -> None:
-        """Send a piece of the response's body."""
+        """Send a chunk of the response body. With ``end``, it ends the response."""
         self.sender.data(stream, payload, end=end)
         if end:
             self._ended_here(stream)
 
     def part(self, stream: Stream, pieces: Sequence[bytes]) -> None:
-        """Send a part of a body; the client has to take it before more is read for it."""
+        """Send a part of a lazily produced unary response.
+
+        While queued, it counts for backpressure.
+        """
         self.sender.part(stream, pieces)
 
     def respond(self, stream: Stream, head: bytes, payload: bytes, trailers: bytes) -> None:
-        """Send a whole response; ``head`` and ``trailers`` are blocks of any encoder."""
+        """Send a complete response. The blocks ``head`` and ``trailers`` may come from any encoder."""
         if self.encoder.update_due:
             head = self.encoder.ready(head)
         self.sender.whole(stream, head, payload, trailers)
         stream.ended_here = True
         if stream.queue:
             return
-        if stream.ended_there:  # as nearly always
+        if stream.ended_there:  # the common case
             self.streams.pop(stream.id, None)
             stream.call = None
         else:
@@ -173,7 +190,7 @@ class Connection:
     def respond_in_pieces(
         self, stream: Stream, head: bytes, pieces: Sequence[bytes], trailers: bytes
     ) -> None:
-        """Send a whole response with a body that is too large to be copied."""
+        """Send a complete response whose body is too large to copy into one buffer."""
         if self.encoder.update_due:
             head = self.encoder.ready(head)
         self.sender.in_pieces(stream, head, pieces, trailers)
@@ -182,7 +199,7 @@ class Connection:
             self._leave(stream)
 
     def reset_stream(self, stream: Stream, code: ErrorCode) -> None:
-        """Break off a stream; the receiver is not told."""
+        """Reset a stream with RST_STREAM, without notifying the event handler."""
         if stream.id not in self.streams:
             return
         self.sender.forget(stream)
@@ -192,11 +209,13 @@ class Connection:
         self.sender.control(frames.rst_stream(stream.id, code))
 
     def expire(self, stream: Stream) -> None:
-        """Take note that a stream ends at a deadline that the peer knows: it will reset it too."""
+        """Record that a stream's deadline has passed, so the peer's reset of it is not counted as
+        abuse.
+        """
         self._past.expire(stream.id)
 
     def pump(self) -> None:
-        """Send queued data that windows and room admit now."""
+        """Send the queued response data that flow control and the transport's buffer now allow."""
         for stream in self.sender.pump().values():
             # Read it first: closing the stream clears it, and the handler may be waiting.
             call: StreamCall | None = stream.call
@@ -206,24 +225,27 @@ class Connection:
                 call.drained()
 
     def ping(self, payload: bytes) -> None:
-        """Ask for a sign of life; ``payload`` has eight bytes."""
+        """Send a PING frame; ``payload`` must be eight bytes long."""
         self.sender.control(frames.ping(payload, acknowledges=False))
 
     def announce_leaving(self) -> None:
-        """Tell the peer to begin no new streams, while those on their way are still served."""
+        """Send a first GOAWAY that asks the peer to open no more streams.
+
+        Those in flight are still served.
+        """
         if self.refusing:
             return
         self.sender.control(frames.goaway(frames.STREAM_ID_MASK, ErrorCode.NO_ERROR, b""))
 
     def leave(self) -> None:
-        """Serve the streams that exist, and refuse what comes after them; only once."""
+        """Send the final GOAWAY: existing streams are served, later ones are refused. Idempotent."""
         if self.refusing:
-            return  # the number in a GOAWAY must not grow (RFC 9113 section 6.8)
+            return  # the last stream id of GOAWAY must not grow (RFC 9113 section 6.8)
         self._refuse_after = self.last_stream_id
         self.sender.control(frames.goaway(self.last_stream_id, ErrorCode.NO_ERROR, b""))
 
     def fail(self, code: ErrorCode, reason: str) -> None:
-        """End the connection at once: GOAWAY, every stream reset, the receiver told."""
+        """End the connection now: send GOAWAY, reset every stream and notify the event handler."""
         if self.dead:
             return
         self.dead = True
@@ -237,18 +259,19 @@ class Connection:
         self._receiver.broken(code, reason)
 
     def release(self) -> None:
-        """Break the reference cycles of a dead connection that has never had a stream."""
+        """Break the reference cycles of a closed connection that never had a stream."""
         assert self.dead
         assert not self.last_stream_id
         self._framer.release()
         del self._receiver
 
-    # --- requests that come in one piece, see `grpc.whole` ---
+    # --- requests that arrive in one read; see ``grpc.fast_path`` ---------------------------------
 
     def whole_request(self, data: bytes) -> tuple[RequestHead, int, int] | None:
-        """Return head, stream and place of the body if ``data`` is all of a request like another.
+        """Check whether ``data`` is exactly one complete request with previously seen headers.
 
-        Nothing has happened then; follow with `open_whole` or `answers_whole`.
+        Returns its head, its stream id and the offset of its body, or None. No state changes;
+        continue with ``open_fast_path_stream`` or ``reserve_fast_path_response``.
         """
         framer, size, unpack = self._framer, len(data), frames.HEAD.unpack_from
         if size < 2 * frames.HEADER_BYTES or self.dead or self.refusing or self.strained:
@@ -273,7 +296,7 @@ class Connection:
         return head, stream_id, body_at
 
     def open_whole(self, head: RequestHead, stream_id: int, counted: int, now_s: float) -> Stream:
-        """Begin the stream of such a request, whose end has come."""
+        """Open the stream for a complete request that ``match_fast_path_request`` has recognized."""
         self._took_whole(stream_id, counted, now_s)
         stream = Stream(stream_id, head, now_s, 0, self.sender.initial_window)
         stream.ended_there = True
@@ -281,7 +304,11 @@ class Connection:
         return stream
 
     def answers_whole(self, stream_id: int, counted: int, answer_bytes: int, now_s: float) -> bool:
-        """Begin and end that stream if there is room for an answer of one frame, which is sent."""
+        """Account for a fast-path request and its one-frame response, which the caller writes
+        itself.
+
+        Returns False, and changes nothing, if the response cannot be sent immediately.
+        """
         room = self.sender.admits_whole(answer_bytes) and not self.encoder.update_due
         if room:
             self._took_whole(stream_id, counted, now_s)
@@ -294,10 +321,12 @@ class Connection:
         if self._owed_bytes * 2 >= self._limits.connection_window_bytes:
             self._give_back()
 
-    # --- what the framer calls ---
+    # --- frames from the parser (``FrameReceiver``) -----------------------------------------------
 
     def on_data(self, stream_id: int, data: bytes, *, counted: int, ended: bool) -> None:
-        """Check a piece of a body against windows and content-length, and pass it on."""
+        """Check a DATA frame against flow control and content-length, and pass it to the stream's
+        handler.
+        """
         self._window -= counted
         if self._window < 0:
             raise ConnectionBroken(ErrorCode.FLOW_CONTROL_ERROR, "more data than the window")
@@ -328,20 +357,21 @@ class Connection:
     def on_fields(
         self, stream_id: int, block: bytes, *, depends_on: int | None, ended: bool
     ) -> None:
-        """Begin a stream, or take its trailers.
+        """Open a stream for a header block, or treat the block as the trailers of an open stream.
 
-        The block is decoded first, whatever it is for: the table of fields is the connection's.
+        The block is always decoded, even for a closed stream, because the HPACK table belongs to
+        the connection.
         """
         fields: Fields | None = self._decoder.known.get(block)
         if fields is not None and stream_id == self.last_stream_id + 2 and depends_on is None:
-            self.last_stream_id = stream_id  # as nearly always
+            self.last_stream_id = stream_id  # the common case
             self._open(stream_id, fields, ended=ended)
             return
         try:
             if fields is None:
                 fields = self._decoder.decode(block)
         except HeaderListTooLarge as error:
-            # A little too much is told to the peer below, once the stream's state is known.
+            # A moderate excess only resets the stream, below, once the stream's state is known.
             if error.size_bytes > BOMB_TIMES * error.most_bytes:
                 raise ConnectionBroken(ErrorCode.ENHANCE_YOUR_CALM, "a header bomb") from None
         except HeaderBlockError as error:
@@ -364,17 +394,17 @@ class Connection:
             self._trailers(stream, fields, ended=ended)
 
     def on_priority(self, stream_id: int, depends_on: int) -> None:
-        """Check and ignore."""
+        """Validate a PRIORITY frame, and otherwise ignore it."""
         self._idle_frames.charge(self.now_s)
         if depends_on == stream_id:
             raise StreamBroken(stream_id, ErrorCode.PROTOCOL_ERROR, "a stream depends on itself")
 
     def on_reset(self, stream_id: int, code: int) -> None:
-        """End a stream for both sides."""
+        """Close a stream that the peer has reset, and count the reset against the flood limit."""
         if stream_id > self.last_stream_id or not stream_id & 1:
             raise ConnectionBroken(ErrorCode.PROTOCOL_ERROR, "RST_STREAM of an idle stream")
         stream = self.streams.get(stream_id)
-        if self._past.was_reset(stream_id):  # as clients do whose streams we end early
+        if self._past.was_reset(stream_id):  # clients do this when we end a stream early
             self._idle_frames.charge(self.now_s)
         elif not self._past.expired(stream_id) and not self._is_old(stream):
             self._resets.charge(self.now_s)
@@ -384,16 +414,20 @@ class Connection:
             self._receiver.reset(stream, code)
 
     def _is_old(self, stream: Stream | None) -> bool:
-        """Whether a stream has been open for so long that its reset is no trick."""
+        """Return whether a stream has been open long enough that its reset is not a rapid-reset
+        attack.
+        """
         return stream is not None and self.now_s - stream.began_s >= self._limits.old_stream_s
 
     def on_settings(self, payload: bytes) -> None:
-        """Take over the peer's parameters and acknowledge them."""
+        """Apply the peer's settings and acknowledge them."""
         self._settings_frames.charge(self.now_s)
         window_bytes = self.sender.initial_window
         for identifier, value in settings.parse(payload):
             if identifier == settings.INITIAL_WINDOW_SIZE:
-                window_bytes = value  # one frame can name 2,730, and each costs every stream a step
+                # Applied once, below: a frame can hold 2,730 values, and each would visit every
+                # stream.
+                window_bytes = value
             elif identifier == settings.MAX_FRAME_SIZE:
                 self.sender.frame_bytes = min(value, MOST_FRAME_BYTES)
             elif identifier == settings.HEADER_TABLE_SIZE:
@@ -403,7 +437,7 @@ class Connection:
         self.pump()
 
     def on_ping(self, payload: bytes, *, acknowledges: bool) -> None:
-        """Answer at once; pings that come too often end the connection."""
+        """Acknowledge a PING frame. A peer that pings too often is disconnected."""
         self._idle_frames.charge(self.now_s)
         if acknowledges:
             self._receiver.pong(payload)
@@ -412,12 +446,13 @@ class Connection:
         self.sender.control(frames.ping(payload, acknowledges=True))
 
     def on_goaway(self, code: int) -> None:
-        """The client leaves. Its streams are still served; it closes when they have ended."""
+        """Count a GOAWAY frame. The client's streams are still served, and it closes when they end."""
         self._idle_frames.charge(self.now_s)
 
     def on_window_update(self, stream_id: int, increment: int) -> None:
-        """Send what the wider window admits."""
-        idle = self._idle_frames  # as `Guard.charge` does: every call brings some of these frames
+        """Increase a send window, and send the queued data that it allows."""
+        # ``FrameRateLimiter.charge``, inlined because every call causes some of these frames.
+        idle = self._idle_frames
         idle.left -= 1.0
         if idle.left < idle.strained_at:
             idle.check(self.now_s)
@@ -434,13 +469,14 @@ class Connection:
             self.pump()
 
     def on_nothing(self) -> None:
-        """Ignore, within limits."""
+        """Count a frame without effect against the flood limit."""
         self._idle_frames.charge(self.now_s)
 
     def on_broken_stream(self, broken: StreamBroken) -> None:
-        """Reset the stream at fault; doing so often is an attack like resetting is.
+        """Reset a stream that violated the protocol, and count that against the limit on resets.
 
-        A stream that never began can not be reset (RFC 9113 section 6.4), and none is twice.
+        A stream that was never opened cannot be reset (RFC 9113 section 6.4), so the error then
+        ends the connection. No stream is reset twice.
         """
         if broken.stream_id > self.last_stream_id or not broken.stream_id & 1:
             raise ConnectionBroken(broken.code, f"on an idle stream: {broken.reason}")
@@ -491,7 +527,7 @@ class Connection:
         call.body(b"", ended=True)
 
     def _absent(self, stream_id: int, what: str) -> None:
-        """Judge a frame on a stream that is not open: idle, ended, or reset by us."""
+        """Handle a frame for a stream that is not open: idle, closed, or reset by this side."""
         if stream_id > self.last_stream_id or not stream_id & 1:
             raise ConnectionBroken(ErrorCode.PROTOCOL_ERROR, f"{what} on an idle stream")
         if what == "HEADERS" and self._past.passed_over(stream_id):
@@ -507,7 +543,7 @@ class Connection:
             self._leave(stream)
 
     def _leave(self, stream: Stream) -> None:
-        """Let go of a stream whose response is sent; a client still sending is told to stop."""
+        """Remove a stream whose response has been sent. If the client is still sending, reset it."""
         if not stream.ended_here or self.streams.pop(stream.id, None) is None:
             return
         stream.call = None
@@ -516,14 +552,14 @@ class Connection:
             self.sender.control(frames.rst_stream(stream.id, ErrorCode.NO_ERROR))
 
     def _give_back(self) -> None:
-        """Open the connection's window again: what is kept is limited by stream, not here."""
+        """Reopen the connection's receive window. Buffered data is limited per stream, not here."""
         self._window += self._owed_bytes
         self.sender.control(frames.window_update(0, self._owed_bytes))
         self._owed_bytes = 0
 
 
 class PastStreams:
-    """Numbers that we reset, that expired or that the peer passed over; of each kind the latest."""
+    """The most recent ids of streams that this side reset, that expired, or that the peer skipped."""
 
     __slots__ = ("_expired", "_gaps", "_resets")
 
@@ -533,32 +569,35 @@ class PastStreams:
         self._gaps: deque[tuple[int, int]] = deque(maxlen=MOST_GAPS)
 
     def pass_over(self, first_id: int, next_id: int) -> None:
-        """Take note of the numbers between two requests that follow each other."""
+        """Record that the peer skipped the stream ids from ``first_id`` up to ``next_id``."""
         self._gaps.append((first_id, next_id))
 
     def passed_over(self, stream_id: int) -> bool:
-        """Whether the peer used a higher number without ever using this one.
+        """Return whether the peer used a higher stream id without ever using this one.
 
-        A request there is out of turn, not on a closed stream (RFC 9113 section 5.1.1).
+        HEADERS with such an id is a protocol error, not a frame on a closed stream (RFC 9113
+        section 5.1.1).
         """
         return any(low <= stream_id < high for low, high in self._gaps)
 
     def reset(self, stream_id: int) -> None:
-        """Take note of our RST_STREAM."""
+        """Record that this side sent RST_STREAM for the stream."""
         self._resets[stream_id] = None
         if len(self._resets) > MOST_RESETS:
             self._resets.popitem(last=False)
 
     def was_reset(self, stream_id: int) -> bool:
-        """Whether frames on this stream may have crossed our RST_STREAM (section 5.1)."""
+        """Return whether this side reset the stream, so that frames in flight may still arrive for
+        it.
+        """
         return stream_id in self._resets
 
     def expire(self, stream_id: int) -> None:
-        """Take note that the peer will reset a stream that ends on our side now."""
+        """Record that the peer is expected to reset the stream, because its deadline has passed."""
         self._expired[stream_id] = None
         if len(self._expired) > MOST_RESETS:
             self._expired.popitem(last=False)
 
     def expired(self, stream_id: int) -> bool:
-        """Whether such a reset was to come; no second one is."""
+        """Return whether a reset of the stream was expected. Only one reset per stream is."""
         return self._expired.pop(stream_id, self) is None

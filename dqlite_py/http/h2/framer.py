@@ -1,6 +1,6 @@
-"""From bytes to frames: sizes, padding, the order that RFC 9113 sections 4 and 6 ask for.
+"""The HTTP/2 frame parser: checks sizes, padding and frame order (RFC 9113 sections 4 and 6).
 
-What a frame means to streams is the business of its `FrameReceiver`, the connection.
+The parser knows nothing about stream states; those belong to its ``FrameReceiver``.
 """
 
 from __future__ import annotations
@@ -14,43 +14,46 @@ from dqlite_py.http.h2.settings import H2Limits
 
 
 class FrameReceiver(Protocol):
-    """Is told of well-formed frames, in order; may raise StreamBroken and ConnectionBroken."""
+    """Receives well-formed frames in order. Methods may raise H2StreamError and H2ConnectionError."""
 
     def on_data(self, stream_id: int, data: bytes, *, counted: int, ended: bool) -> None:
-        """DATA without its padding; ``counted`` is what it takes from the windows."""
+        """Process a DATA frame.
+
+        ``data`` excludes padding; ``flow_bytes`` is its size for flow control.
+        """
 
     def on_fields(
         self, stream_id: int, block: bytes, *, depends_on: int | None, ended: bool
     ) -> None:
-        """HEADERS with all its CONTINUATION frames."""
+        """Process a complete header block: a HEADERS frame joined with its CONTINUATION frames."""
 
     def on_priority(self, stream_id: int, depends_on: int) -> None:
-        """PRIORITY, of which only the form is checked (RFC 9113 section 5.3.2)."""
+        """Process a PRIORITY frame, of which only the format was checked (RFC 9113 section 5.3.2)."""
 
     def on_reset(self, stream_id: int, code: int) -> None:
-        """RST_STREAM."""
+        """Process an RST_STREAM frame."""
 
     def on_settings(self, payload: bytes) -> None:
-        """SETTINGS that the peer announces; those that only acknowledge are not told."""
+        """Process a SETTINGS frame that is not an acknowledgement."""
 
     def on_ping(self, payload: bytes, *, acknowledges: bool) -> None:
-        """PING."""
+        """Process a PING frame or its acknowledgement."""
 
     def on_goaway(self, code: int) -> None:
-        """GOAWAY."""
+        """Process a GOAWAY frame."""
 
     def on_window_update(self, stream_id: int, increment: int) -> None:
-        """WINDOW_UPDATE; stream 0 is the connection."""
+        """Process a WINDOW_UPDATE frame; stream 0 means the connection."""
 
     def on_nothing(self) -> None:
-        """A frame that asks for nothing: an acknowledgement, or of an unknown type (5.5)."""
+        """Called for a SETTINGS acknowledgement or a frame of unknown type (RFC 9113 section 5.5)."""
 
     def on_broken_stream(self, broken: StreamBroken) -> None:
-        """One of the above, or a check here, found a stream at fault."""
+        """Handle a stream error that the parser or another method of this receiver raised."""
 
 
 class _Block:
-    """A header block of which CONTINUATION frames are still to come."""
+    """A header block that still waits for CONTINUATION frames."""
 
     __slots__ = ("depends_on", "ended", "parts", "size_bytes", "stream_id")
 
@@ -63,7 +66,7 @@ class _Block:
 
 
 class Framer:
-    """Cuts a peer's bytes into frames and checks each by itself."""
+    """Splits a peer's bytes into HTTP/2 frames, validates each, and passes it to a receiver."""
 
     __slots__ = (
         "_begun",
@@ -81,7 +84,7 @@ class Framer:
         self._limits = limits
         self._receiver = receiver
         self._rest = b""
-        self._begun = False  # the preface has come
+        self._begun = False
         self._block: _Block | None = None
         self._readers: tuple[Callable[[int, int, bytes], None], ...] = (
             self._data,
@@ -95,16 +98,16 @@ class Framer:
             self._window_update,
             self._continuation,
         )
-        self.settled = False  # the peer's first SETTINGS has come
-        self.got_on = False  # what was last fed ended a frame, and with it any header block
-        self.mid_frame = False  # the peer owes the rest of a frame or of a header block
+        self.settled = False  # the first SETTINGS frame has arrived
+        self.got_on = False  # the last input completed a frame, and any header block
+        self.mid_frame = False  # a frame or header block is incomplete
 
     def release(self) -> None:
-        """Break the reference cycles; nothing may be fed afterwards."""
+        """Break the reference cycles. The parser must not be fed afterwards."""
         del self._readers, self._receiver
 
     def feed(self, data: bytes) -> None:
-        """Handle every whole frame; raise ConnectionBroken at the first that breaks the rules."""
+        """Process every complete frame; raise H2ConnectionError at the first connection error."""
         if self._rest:
             data = self._rest + data
         if not self._begun and not self._check_preface(data):
@@ -128,7 +131,7 @@ class Framer:
                 self._check_turn(kind, flags, stream_id)
             payload = data[payload_at:start]
             try:
-                # First what nearly all frames are, with nothing in them to be checked here.
+                # The most common frames come first; they need no further checks here.
                 if kind == frames.HEADERS and flags == frames.END_HEADERS and stream_id & 1:
                     receiver.on_fields(stream_id, payload, depends_on=None, ended=False)
                 elif kind == frames.DATA and flags == frames.END_STREAM and stream_id:
@@ -144,7 +147,9 @@ class Framer:
         self.mid_frame = bool(self._rest) or self._block is not None
 
     def _check_preface(self, data: bytes) -> bool:
-        """Tell whether the preface has come; raise ConnectionBroken if it is another."""
+        """Return whether the preface is complete; raise H2ConnectionError if the bytes differ from
+        it.
+        """
         known = min(len(data), len(frames.PREFACE))
         if data[:known] != frames.PREFACE[:known]:
             raise ConnectionBroken(ErrorCode.PROTOCOL_ERROR, "not an HTTP/2 connection preface")
@@ -263,7 +268,7 @@ class Framer:
 
 
 def _stream_named(payload: bytes) -> int:
-    """Return the number of the stream that a payload begins with."""
+    """Return the stream id at the start of a payload."""
     number: int = frames.UINT32.unpack_from(payload)[0] & frames.STREAM_ID_MASK
     return number
 

@@ -1,4 +1,4 @@
-"""Frames of HTTP/2: their numbers, writing them, and how a peer can break them (RFC 9113)."""
+"""HTTP/2 frame types, flags and error codes, and functions that encode frames (RFC 9113)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ DEFAULT_WINDOW_BYTES = 65_535
 DEFAULT_FRAME_BYTES = 16_384  # the largest payload unless SETTINGS_MAX_FRAME_SIZE says more
 LARGEST_FRAME_BYTES = 2**24 - 1
 
-# length in three bytes (one and two), type, flags, stream
+# length (24 bits, as a byte and a short), type, flags, stream id
 HEAD = struct.Struct(">BHBBL")
 UINT32 = struct.Struct(">L")
 SETTING = struct.Struct(">HL")
@@ -41,7 +41,7 @@ _pack = HEAD.pack
 
 
 class ErrorCode(IntEnum):
-    """Codes in RST_STREAM and GOAWAY frames (section 7)."""
+    """The error codes of RST_STREAM and GOAWAY frames (RFC 9113 section 7)."""
 
     NO_ERROR = 0x0
     PROTOCOL_ERROR = 0x1
@@ -60,7 +60,7 @@ class ErrorCode(IntEnum):
 
 
 class ConnectionBroken(Exception):
-    """The peer made the connection unusable: it gets GOAWAY with ``code`` and ``reason``."""
+    """An HTTP/2 connection error. The peer is sent GOAWAY with ``code`` and ``reason``."""
 
     def __init__(self, code: ErrorCode, reason: str) -> None:
         super().__init__(f"{code.name}: {reason}")
@@ -69,7 +69,7 @@ class ConnectionBroken(Exception):
 
 
 class StreamBroken(Exception):
-    """The peer broke one stream, which is reset with ``code``; the others go on."""
+    """An HTTP/2 stream error. The stream is reset with ``code``, and other streams continue."""
 
     def __init__(self, stream_id: int, code: ErrorCode, reason: str) -> None:
         super().__init__(f"stream {stream_id}: {code.name}: {reason}")
@@ -79,7 +79,7 @@ class StreamBroken(Exception):
 
 
 def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
-    """Return one frame; ``payload`` must fit the peer's largest frame."""
+    """Return an encoded frame. ``payload`` must not exceed the peer's maximum frame size."""
     length = len(payload)
     return _pack(length >> 16, length & 0xFFFF, kind, flags, stream_id) + payload
 
@@ -87,9 +87,9 @@ def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
 def header_frames(
     block: bytes, stream_id: int, most_bytes: int, *, end_stream: bool
 ) -> Iterator[bytes]:
-    """Yield a header block as HEADERS and as many CONTINUATION frames as it takes.
+    """Yield a header block as one HEADERS frame and as many CONTINUATION frames as it needs.
 
-    No other frame may stand between them (section 6.10).
+    No other frame may be sent between them (RFC 9113 section 6.10).
     """
     kind, flags = HEADERS, END_STREAM if end_stream else 0
     for start in range(0, len(block) or 1, most_bytes):
@@ -115,10 +115,10 @@ def rst_stream(stream_id: int, code: int) -> bytes:
 
 
 def goaway(last_stream_id: int, code: int, reason: bytes) -> bytes:
-    """Return a GOAWAY frame; ``reason`` is for people who debug."""
+    """Return a GOAWAY frame with ``reason`` as its debug data."""
     return frame(GOAWAY, 0, 0, UINT32.pack(last_stream_id) + UINT32.pack(code) + reason)
 
 
 def ping(payload: bytes, *, acknowledges: bool) -> bytes:
-    """Return a PING frame of eight bytes."""
+    """Return a PING frame; ``payload`` must be eight bytes long."""
     return frame(PING, ACK if acknowledges else 0, 0, payload)

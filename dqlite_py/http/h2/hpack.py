@@ -1,13 +1,12 @@
-"""HPACK (RFC 7541): header blocks become lists of fields, and lists of fields blocks.
+"""HPACK header compression (RFC 7541).
 
-Every request brings a header block, so reading them is the hottest code of the server. What makes
-it fast: one list holds the static table and the dynamic one, so that an index is looked up at once;
-a block that repeats is remembered as a whole while the dynamic table stays as it is; strings that
-are long enough are remembered with their Huffman code.
+Every request has a header block, so decoding is the hottest code of the server. Three things make
+it fast. One list holds both the static and the dynamic table, so an index is a single lookup. Whole
+blocks are cached until the dynamic table changes. Longer Huffman-coded strings are cached too.
 
-Answers hold few and mostly constant fields. They are encoded with the static table and literals
-only: without a dynamic table a block depends on nothing that was sent before, costs the peer no
-memory, and repeated lists are encoded once.
+Responses have few headers, and most are constant. The encoder uses only the static table and
+literals. A block therefore does not depend on earlier ones, costs the peer no memory, and can be
+cached across connections.
 """
 
 from __future__ import annotations
@@ -51,8 +50,8 @@ STATIC_TABLE: Final[tuple[tuple[bytes, bytes], ...]] = (
     *((name, b"") for name in _NAMES_ALONE),
 )
 
-# What an entry takes up beside its name and value (RFC 7541 section 4.1; RFC 9113 section 6.5.2
-# counts a field of a header list alike).
+# The size of an entry besides its name and value (RFC 7541 section 4.1). RFC 9113 section 6.5.2
+# uses the same overhead for the size of a header list.
 ENTRY_OVERHEAD_BYTES: Final = 32
 
 Field = tuple[bytes, bytes]
@@ -61,22 +60,22 @@ DEFAULT_TABLE_BYTES: Final = 4096  # RFC 9113 section 6.5.2
 DEFAULT_LIST_BYTES: Final = 65_536
 
 _FIRST_DYNAMIC: Final = len(STATIC_TABLE) + 1
-# Index 0 means nothing (RFC 7541 section 6.1) and is never looked up.
+# Index 0 is invalid (RFC 7541 section 6.1) and is never looked up.
 _STATIC_ENTRIES: Final[tuple[Field, ...]] = ((b"", b""), *STATIC_TABLE)
 _STATIC_SIZES: Final = tuple(
     len(name) + len(value) + ENTRY_OVERHEAD_BYTES for name, value in _STATIC_ENTRIES
 )
 
-# 28 bits are more than any size or index that can be right here.
+# 28 bits exceed any valid size or index.
 _CONTINUATION_MAX_OCTETS: Final = 4
 
-# What a connection may remember is bounded so that a hostile peer gains little by filling it: at
-# most about 100 kB beside the dynamic table.
+# The caches of a connection are bounded, so that a hostile peer gains little by filling them: at
+# most about 100 kB besides the dynamic table.
 _BLOCKS_MAX: Final = 16
 _BLOCK_MAX_BYTES: Final = 256
 _BLOCK_MAX_FIELDS: Final = 32
-# A shorter string is decoded faster than it is cut out and looked up, and what changes from
-# call to call (grpc-timeout: at most eight digits and a letter) stays out.
+# Shorter strings decode faster than they can be looked up. This also keeps values that change with
+# every call, such as grpc-timeout, out of the cache.
 _STRING_MIN_BYTES: Final = 8
 _STRING_MAX_BYTES: Final = 128
 _STRINGS_MAX: Final = 64
@@ -88,24 +87,24 @@ _LISTS_MAX: Final = 64
 _LIST_MAX_BYTES: Final = 512
 
 _INDEXED: Final = {field: bytes([0x80 | index]) for index, field in enumerate(STATIC_TABLE, 1)}
-# Of a name with several entries the first one's index is used.
+# A name with several entries maps to the index of the first.
 _NAME_INDICES: Final = {
     name: index for index, (name, _) in reversed(list(enumerate(STATIC_TABLE, 1)))
 }
 
 
 class HeaderBlockError(Exception):
-    """A header block can not be decoded; ``str()`` says why.
+    """A header block cannot be decoded; the message says why.
 
-    The dynamic tables of the two sides are out of step from now on: the connection must end with
+    The dynamic tables of the two sides are now out of sync, so the connection must end with
     COMPRESSION_ERROR (RFC 9113 section 4.3).
     """
 
 
 class HeaderListTooLarge(Exception):
-    """A header list is larger than allowed; the decoder stays usable.
+    """A decoded header list exceeds the size limit. The decoder remains usable.
 
-    ``size_bytes`` is its size as RFC 9113 section 6.5.2 counts, ``most_bytes`` the limit.
+    ``size_bytes`` is the size as defined by RFC 9113 section 6.5.2, and ``max_bytes`` is the limit.
     """
 
     def __init__(self, size_bytes: int, most_bytes: int) -> None:
@@ -115,7 +114,7 @@ class HeaderListTooLarge(Exception):
 
 
 def _integer(block: bytes, position: int, prefix_max: int) -> tuple[int, int]:
-    """Return an integer whose prefix was all ones, and where it ends (RFC 7541 section 5.1)."""
+    """Decode an integer whose prefix is all ones; return it and its end (RFC 7541 section 5.1)."""
     value = prefix_max
     for shift in range(0, 7 * _CONTINUATION_MAX_OCTETS, 7):
         octet = block[position]
@@ -127,7 +126,7 @@ def _integer(block: bytes, position: int, prefix_max: int) -> tuple[int, int]:
 
 
 class HeaderDecoder:
-    """The receiving side of one connection's header compression; not safe for threads."""
+    """The HPACK decoder of one connection. Not thread-safe."""
 
     __slots__ = (
         "_capacity_bytes",
@@ -147,12 +146,12 @@ class HeaderDecoder:
     ) -> None:
         """Start with an empty dynamic table.
 
-        ``max_table_bytes`` is the limit for the dynamic table that both sides know from the start
-        (4096 unless SETTINGS_HEADER_TABLE_SIZE was agreed before the first block; see
-        ``limit_table``). ``max_list_bytes`` bounds a list: name, value and 32 for each field.
+        ``max_table_bytes`` limits the dynamic table; it is 4096 unless both sides agreed on
+        SETTINGS_HEADER_TABLE_SIZE before the first block. ``max_list_bytes`` limits a header list,
+        in which each field counts as its name, its value and 32 bytes.
         """
         self._limit_bytes = max_table_bytes
-        # A larger table begins when the peer says so (RFC 7541 section 4.2).
+        # The table grows beyond the default only after a size update (RFC 7541 section 4.2).
         self._capacity_bytes = min(max_table_bytes, DEFAULT_TABLE_BYTES)
         self._list_max_bytes = max_list_bytes
         self._entries: list[Field] = list(_STATIC_ENTRIES)
@@ -162,12 +161,11 @@ class HeaderDecoder:
         self._strings: dict[bytes, bytes] = {}
 
     def decode(self, block: bytes) -> tuple[Field, ...]:
-        """Return the fields of a whole header block, names and values in the order sent.
+        """Return the (name, value) pairs of a complete header block, in the order sent.
 
-        Blocks must be given in the order in which they arrived. Raises HeaderBlockError if the
-        block is not valid; nothing may be decoded after that. Raises HeaderListTooLarge if the
-        list exceeds its limit; the block took effect on the dynamic table all the same, and no
-        more fields than the limit allows were kept meanwhile.
+        Blocks must be passed in the order of their arrival. Raises HeaderBlockError if the block is
+        invalid; the decoder is unusable afterwards. Raises HeaderListTooLarge if the list exceeds
+        its limit; the dynamic table is still updated, and fields beyond the limit are never stored.
         """
         known = self.known.get(block)
         if known is not None:
@@ -215,7 +213,7 @@ class HeaderDecoder:
         return decoded
 
     def _size_updates(self, block: bytes) -> int:
-        """Apply the size updates that begin a block; return where they end (section 6.3)."""
+        """Apply the size updates at the start of a block, and return the position after them."""
         position = 0
         while position < len(block) and 0x20 <= block[position] < 0x40:
             size_bytes = block[position] & 0x1F
@@ -229,7 +227,9 @@ class HeaderDecoder:
         return position
 
     def _literal(self, block: bytes, position: int, octet: int) -> tuple[Field, int]:
-        """Return a literal field and where it ends; ``octet`` began it (section 6.2)."""
+        """Decode a literal field whose first byte was ``octet``; return it and its end (section
+        6.2).
+        """
         if octet >= 0x40:
             if octet == 0x80:
                 raise HeaderBlockError("index 0 of an indexed field")
@@ -249,7 +249,7 @@ class HeaderDecoder:
         return (name, value), position
 
     def _string(self, block: bytes, position: int) -> tuple[bytes, int]:
-        """Return a string literal and where it ends (section 5.2)."""
+        """Decode a string literal; return it and the position after it (section 5.2)."""
         octet = block[position]
         position += 1
         length_bytes = octet & 0x7F
@@ -284,7 +284,7 @@ class HeaderDecoder:
             self._table_bytes += size_bytes
 
     def _evict(self, most_bytes: int) -> None:
-        """Drop the oldest entries until at most ``most_bytes`` are left (section 4.3)."""
+        """Evict the oldest entries until the table has at most ``max_bytes`` (section 4.3)."""
         self.known.clear()
         while self._table_bytes > most_bytes and self._table_bytes:
             self._entries.pop()
@@ -292,7 +292,7 @@ class HeaderDecoder:
 
 
 def _encoded_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
-    """Encode ``value`` behind the bits of ``pattern`` (RFC 7541 section 5.1)."""
+    """Encode ``value`` with ``pattern`` in the high bits of the first byte (RFC 7541 section 5.1)."""
     prefix_max = (1 << prefix_bits) - 1
     if value < prefix_max:
         return bytes([pattern | value])
@@ -324,34 +324,34 @@ def _encoded_field(name: bytes, value: bytes) -> bytes:
 
 
 class HeaderEncoder:
-    """The sending side of one connection's header compression; not safe for threads."""
+    """The HPACK encoder of one connection. It never uses the dynamic table. Not thread-safe."""
 
     __slots__ = ("_capacity_bytes", "update_due")
 
-    # Blocks depend on nothing but their list, so all connections share them.
+    # A block depends only on its header list, so all connections share the cache.
     _known: Final[dict[tuple[tuple[bytes, bytes], ...], bytes]] = {}
 
     def __init__(self) -> None:
         self._capacity_bytes = DEFAULT_TABLE_BYTES
-        self.update_due = False  # see `ready`
+        self.update_due = False  # see ``add_pending_size_update``
 
     def peer_table_size(self, size_bytes: int) -> None:
-        """Take note of the peer's SETTINGS_HEADER_TABLE_SIZE: call it when it is acknowledged.
+        """Apply the peer's SETTINGS_HEADER_TABLE_SIZE. Call this when acknowledging the setting.
 
-        The dynamic table is never used, but the peer keeps one until it is told otherwise, and
-        below its size a change must be signalled (RFC 7541 section 4.2): the next block gives it
-        up for good, so that no later setting matters.
+        Although the dynamic table is never used, a lower limit must be confirmed with a size update
+        (RFC 7541 section 4.2). The next block sets the size to 0 permanently, so later settings do
+        not matter.
         """
         if size_bytes < self._capacity_bytes:
             self._capacity_bytes = 0
             self.update_due = True
 
     def encode(self, fields: Sequence[tuple[bytes, bytes]]) -> bytes:
-        """Return the header block of ``fields``, which keep their order.
+        """Return the header block for ``fields``, preserving their order.
 
-        Names must be in lower case, pseudo-header fields first (RFC 9113 section 8.3); neither is
-        checked. Blocks must be sent in the order in which they were made. A list that repeats is
-        looked up; that is cheapest if it is the same tuple.
+        Names must be lower-case, with pseudo-headers first (RFC 9113 section 8.3); neither is
+        checked. Blocks must be sent in the order in which they were encoded. Repeated lists come
+        from a cache, which is fastest if the same tuple is passed.
         """
         key = fields if isinstance(fields, tuple) else tuple(fields)
         block = self._known.get(key)
@@ -364,7 +364,10 @@ class HeaderEncoder:
         return self.ready(block)
 
     def ready(self, block: bytes) -> bytes:
-        """Return a block that another encoder made, as it must be sent here next."""
+        """Return ``block``, preceded by a table size update if the peer is waiting for one.
+
+        Use this for a block that another encoder produced, just before sending it.
+        """
         if self.update_due:
             self.update_due = False
             return _FORGET_TABLE + block

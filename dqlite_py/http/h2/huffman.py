@@ -1,8 +1,8 @@
 """The Huffman code of HPACK (RFC 7541 section 5.2 and appendix B).
 
-The code is canonical: the lengths of the codes determine the codes. Strings are decoded an octet
-at a time by a state machine whose transitions are worked out when they are first needed, because
-all 65,536 of them would take several megabytes and ordinary headers use a few hundred.
+The code is canonical, so the code lengths determine the codes. A state machine decodes strings one
+byte at a time. Its transitions are computed on first use, because all 65,536 would take several
+megabytes and ordinary headers need only a few hundred.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import ClassVar, Final
 
-# Symbols by the length of their codes in bits, in the order of their codes. The symbol that ends
-# a string follows the last one.
+# The symbols by code length in bits, in the order of their codes. The end-of-string symbol follows
+# the last one.
 _SYMBOLS: Final = (
     (5, b"012aceiost"),
     (6, b" %-./3456789=A_bdfghlmnpru"),
@@ -36,11 +36,11 @@ _SYMBOLS: Final = (
     (30, b"\n\r\x16"),
 )
 _PADDING_MAX_BITS = 7
-_TRANSITIONS_MAX = 16_384  # about 2 MB; a peer that sends random octets gets there
+_TRANSITIONS_MAX = 16_384  # about 2 MB; only a peer that sends random bytes reaches it
 
 
 class HuffmanError(ValueError):
-    """The octets are not a valid string of the code; ``str()`` says why."""
+    """The bytes are not a valid Huffman-coded string; the message says why."""
 
 
 def _codes() -> Iterator[tuple[bytes, str]]:
@@ -55,7 +55,7 @@ def _codes() -> Iterator[tuple[bytes, str]]:
 
 
 class _State(dict[int, "tuple[_State, bytes]"]):
-    """A node of the code's tree: transitions by octet, made when they are missing."""
+    """A node of the Huffman tree. It maps an input byte to the next node and the decoded text."""
 
     __slots__ = ("children", "may_end")
     remembered: ClassVar[int] = 0
@@ -90,14 +90,14 @@ class _State(dict[int, "tuple[_State, bytes]"]):
 
 
 def _plant() -> _State:
-    """Build the tree; return its root."""
+    """Build the Huffman tree and return its root."""
     root = _State.root = _State(may_end=True)
     for symbol, code in _codes():
         node = root
         for depth, bit in enumerate(code[:-1], start=1):
             child = node.children[int(bit)]
             if not isinstance(child, _State):
-                # Padding is the beginning of the last code, which is all ones.
+                # Valid padding is a prefix of the end-of-string code, which is all ones.
                 padding = depth <= _PADDING_MAX_BITS and "0" not in code[:depth]
                 child = node.children[int(bit)] = _State(padding)
             node = child
@@ -111,10 +111,10 @@ _LENGTHS_BITS: Final = tuple(map(len, _BITS))
 
 
 def decode(data: bytes) -> bytes:
-    """Return the string that ``data`` encodes (RFC 7541 section 5.2).
+    """Decode a Huffman-coded string (RFC 7541 section 5.2).
 
-    Raises HuffmanError if it contains the symbol that ends a string, or if its padding is longer
-    than seven bits or is not the beginning of that symbol.
+    Raises HuffmanError if ``data`` contains the end-of-string symbol, or if its padding is longer
+    than seven bits or is not a prefix of that symbol.
     """
     state = _ROOT
     texts = []
@@ -127,12 +127,12 @@ def decode(data: bytes) -> bytes:
 
 
 def encoded_length_bytes(text: bytes) -> int:
-    """Return how long ``encode(text)`` would be."""
+    """Return the length of ``encode(text)`` without encoding it."""
     return sum(map(_LENGTHS_BITS.__getitem__, text)) + 7 >> 3
 
 
 def encode(text: bytes) -> bytes:
-    """Return ``text`` in the code, padded with ones to whole octets (RFC 7541 section 5.2)."""
+    """Return ``text`` Huffman-coded and padded with ones to whole bytes (RFC 7541 section 5.2)."""
     bits = "".join(map(_BITS.__getitem__, text))
     if not bits:
         return b""

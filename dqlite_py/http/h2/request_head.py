@@ -1,4 +1,4 @@
-"""Checking the fields with which a request begins and ends (RFC 9113 sections 8.2 and 8.3)."""
+"""Validation of the headers and trailers of HTTP/2 requests (RFC 9113 sections 8.2 and 8.3)."""
 
 from __future__ import annotations
 
@@ -14,27 +14,30 @@ _PSEUDO = frozenset({b":method", b":scheme", b":authority", b":path"})
 _CONNECTION_SPECIFIC = frozenset(
     {b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade"}
 )
-# Names are lower-case tokens; values have no NUL, CR or LF, and no blanks around them.
+# Names are lower-case tokens. Values have no NUL, CR or LF, and no surrounding whitespace.
 _NAME = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+")
 _BAD_VALUE = re.compile(rb"[\x00\r\n]|^[ \t]|[ \t]$")
 _DIGITS = re.compile(rb"[0-9]{1,19}")
 
-# What is remembered as good, at most some 500 kB whatever a peer sends.
+# Limits of the caches of valid input: about 500 kB per connection at most.
 MOST_HEADS = 64
 MOST_FIELDS = 512
 LARGEST_FIELD_BYTES = 512
-FIELD_BYTES = 32  # of each field, besides name and value, as RFC 9113 section 6.5.2 counts
+FIELD_BYTES = 32  # per field, besides name and value (RFC 9113 section 6.5.2)
 
 
 class Malformed(Exception):
-    """The fields break a rule of RFC 9113; the text says which."""
+    """The headers or trailers of a request violate RFC 9113; the message names the rule."""
 
 
 @dataclass(slots=True)
 class RequestHead:
-    """A checked request head; ``fields`` are the regular fields in their order.
+    """The validated headers of an HTTP/2 request.
 
-    Requests with equal fields share one head, so what its user makes of it is kept in ``read_as``.
+    ``fields`` has all but the pseudo-headers, in order.
+
+    Requests with equal headers share one instance, so the application can store its own parse
+    result in ``cached_parse``.
     """
 
     method: bytes
@@ -48,7 +51,7 @@ class RequestHead:
 
 
 class HeadReader:
-    """Checks heads, remembering what it has found good: clients repeat themselves."""
+    """Validates request headers and caches the results, because clients repeat the same headers."""
 
     __slots__ = ("_good", "known")
 
@@ -57,7 +60,7 @@ class HeadReader:
         self._good: set[tuple[bytes, bytes]] = set()
 
     def read(self, fields: Fields) -> RequestHead:
-        """Return the head of a request; raise Malformed."""
+        """Return the validated head of a request; raise MalformedHeaders if it is invalid."""
         head = self.known.get(fields)
         if head is None:
             head = self._check(fields)
@@ -68,7 +71,7 @@ class HeadReader:
         return head
 
     def check_trailers(self, fields: Fields) -> None:
-        """Raise Malformed for trailers with pseudo-header or otherwise bad fields."""
+        """Raise MalformedHeaders if the trailers contain a pseudo-header or an invalid field."""
         for pair in fields:
             if pair[0].startswith(b":"):
                 raise Malformed("a pseudo-header field in trailers")

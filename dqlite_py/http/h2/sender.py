@@ -1,8 +1,8 @@
-"""Streams, and what goes out on them: windows, the largest frame, and a fair turn for each.
+"""HTTP/2 streams and their output: flow control, frame sizes and round-robin scheduling.
 
-Data leaves in frames of at most the peer's size, one frame a stream in turn, as long as the
-peer's windows and our room for encoded frames allow it; the rest waits as the objects that the
-caller gave. Frames of one stream keep their order (RFC 9113 sections 5.2 and 6.9).
+Streams take turns to send one frame of at most the peer's maximum size, for as long as the peer's
+windows and the output buffer allow. The remaining data is queued without being copied. The frames
+of one stream keep their order (RFC 9113 sections 5.2 and 6.9).
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from dqlite_py.http.h2.frames import ConnectionBroken, ErrorCode, StreamBroken
 from dqlite_py.http.h2.request_head import RequestHead
 from dqlite_py.http.h2.settings import Guard, PingPolicy
 
-EXCUSED_PER_FRAME = 2  # window updates that a DATA frame of ours may cause
+EXCUSED_PER_FRAME = 2  # credited to the flood limit for each DATA frame sent
 
 
 class Stream:
-    """A request and its response.
+    """One HTTP/2 stream: a request and its response.
 
-    A stream exists here from its HEADERS until both sides have ended it or either reset it, so
-    the states idle, reserved and closed have no objects.
+    The object exists from the request's HEADERS frame until both sides have ended the stream or
+    either has reset it. Streams in the idle, reserved and closed states have no object.
     """
 
     __slots__ = (
@@ -46,27 +46,29 @@ class Stream:
     ) -> None:
         self.id = stream_id
         self.head = head
-        self.began_s = now_s  # when its request came, by the clock of `Connection.receive`
-        # What the owner of the connection keeps for this request (`connection.StreamCall`), until
-        # the stream has ended: it knows the stream, and a ring would keep both from being freed.
+        self.began_s = now_s  # by the clock passed to ``H2Connection.receive``
+        # The ``StreamHandler`` of this request. It is cleared when the stream ends, because it
+        # refers back to the stream and the cycle would keep both alive.
         self.call: Any = None
-        self.ended_here = False  # END_STREAM is sent, or waits in the queue
-        self.ended_there = False  # END_STREAM has come
+        self.ended_here = False  # END_STREAM is sent or queued
+        self.ended_there = False  # END_STREAM has arrived
         self.received_bytes = 0  # of the body, without padding
         self.receive_window = receive  # bytes that the peer may still send
-        self.owed_bytes = 0  # consumed and not yet given back to the peer
-        self.send_window = send  # bytes that we may still send; negative after a change
-        self.queue = _NOTHING  # what waits for windows or room, in order
+        self.owed_bytes = 0  # consumed, but not yet returned to the window
+        self.send_window = send  # bytes that we may still send; SETTINGS can make it negative
+        self.queue = _NOTHING  # chunks that wait for flow control or buffer space, in order
         self.queued_bytes = 0
 
     def wait(self, piece: Piece) -> None:
-        """Put a piece behind all others that wait."""
-        if self.queue is _NOTHING:  # most streams never have any, and a deque is large
+        """Append a chunk to the stream's send queue."""
+        if self.queue is _NOTHING:  # most streams never queue anything, and a deque is large
             self.queue = deque()
         self.queue.append(piece)
 
     def check_length(self, *, ended: bool) -> None:
-        """Raise StreamBroken if the body differs from its content-length (section 8.1.1)."""
+        """Raise H2StreamError if the body's length contradicts content-length (RFC 9113 section
+        8.1.1).
+        """
         promised = self.head.content_length
         if promised is None:
             return
@@ -77,22 +79,25 @@ class Stream:
 
 
 class Piece:
-    """A part of what a stream has still to send: data, or the trailers that end it."""
+    """An item in a stream's send queue: body data or a header block."""
 
     __slots__ = ("block", "data", "end", "offset")
 
     def __init__(self, data: bytes, *, end: bool, block: bool) -> None:
         self.data = data
-        self.offset = 0  # of what is sent already
+        self.offset = 0  # the number of bytes already sent
         self.end = end
-        self.block = block  # an encoded header block, which no window limits
+        self.block = block  # header blocks are exempt from flow control
 
 
 _NOTHING: Final[deque[Piece]] = deque(maxlen=0)
 
 
 class Sender:
-    """The sending half of a connection. ``room`` is false while the transport is full."""
+    """The sending half of an HTTP/2 connection.
+
+    ``is_writable`` is False while the transport is full.
+    """
 
     __slots__ = (
         "_idle_frames",
@@ -116,22 +121,22 @@ class Sender:
         self._pings = pings
         self._out: list[bytes] = []
         self.out_bytes = 0
-        self.held_bytes = 0  # in memory for what is queued; a piece counts whole until its end
-        self.untaken_bytes = 0  # of unary responses of which anything waits; not of streams
+        self.held_bytes = 0  # memory of queued chunks; each counts in full until it is sent
+        self.untaken_bytes = 0  # size of the unary responses that are partly or wholly queued
         self._untaken: dict[Stream, int] = {}
-        self.waiting: OrderedDict[Stream, None] = OrderedDict()  # for their turns, in that order
+        self.waiting: OrderedDict[Stream, None] = OrderedDict()  # in round-robin order
         self.window = frames.DEFAULT_WINDOW_BYTES
         self.initial_window = frames.DEFAULT_WINDOW_BYTES
         self.frame_bytes = frames.DEFAULT_FRAME_BYTES
         self.room = True
 
     def control(self, encoded: bytes) -> None:
-        """Append a whole frame that no window limits."""
+        """Append an encoded frame that is exempt from flow control to the output."""
         self._out.append(encoded)
         self.out_bytes += len(encoded)
 
     def take(self) -> bytes:
-        """Return all encoded frames and forget them."""
+        """Return and clear the encoded frames that must be written to the socket."""
         out = self._out
         if not out:
             return b""
@@ -141,7 +146,7 @@ class Sender:
         return joined
 
     def headers(self, stream: Stream, block: bytes, *, end: bool) -> None:
-        """Send a header block after everything that the stream has queued."""
+        """Send a header block, after any data that the stream has queued."""
         if stream.queue:
             stream.wait(Piece(block, end=end, block=True))
             self.held_bytes += len(block)
@@ -149,7 +154,9 @@ class Sender:
             self._emit_block(stream, block, end=end)
 
     def data(self, stream: Stream, payload: bytes, *, end: bool) -> None:
-        """Send body bytes, or queue what windows and room do not admit now."""
+        """Send body bytes, or queue them if flow control or the output buffer does not allow that
+        now.
+        """
         length = len(payload)
         if not length:
             self._empty(stream, end=end)
@@ -170,7 +177,7 @@ class Sender:
         self._schedule(stream)
 
     def whole(self, stream: Stream, head: bytes, payload: bytes, trailers: bytes) -> None:
-        """Send a whole response: header block, body, block of trailers."""
+        """Send a complete response: headers, body and trailers."""
         length = len(payload)
         if (
             not stream.queue
@@ -199,7 +206,10 @@ class Sender:
         self.in_pieces(stream, head, (payload,), trailers)
 
     def admits_whole(self, length: int) -> bool:
-        """Whether a body of one frame may leave at once, with nothing before it; it counts then."""
+        """Reserve window for a one-frame body that the caller writes to the socket itself.
+
+        Returns False, and reserves nothing, if the body does not fit or other output must go first.
+        """
         admits = (
             self.room
             and not self._out
@@ -215,7 +225,7 @@ class Sender:
     def in_pieces(
         self, stream: Stream, head: bytes, pieces: Iterable[bytes], trailers: bytes
     ) -> None:
-        """Send a whole response, the body piece by piece as windows and room admit."""
+        """Send a complete response whose body is a sequence of chunks, as flow control allows."""
         self.headers(stream, head, end=False)
         length = 0
         for piece in pieces:
@@ -227,7 +237,7 @@ class Sender:
             self.untaken_bytes += length
 
     def part(self, stream: Stream, pieces: Iterable[bytes]) -> None:
-        """Send a part of a body that was read to be sent: it counts as untaken while it waits."""
+        """Send a part of a lazily produced body. While queued, it counts toward the unary backlog."""
         for piece in pieces:
             self.data(stream, piece, end=False)
         if stream.queue:
@@ -235,7 +245,7 @@ class Sender:
             self._untaken[stream] = stream.queued_bytes
 
     def pump(self) -> dict[int, Stream]:
-        """Send what has become possible; return the streams whose queues shrank, by number."""
+        """Send as much queued data as possible now; return the streams that made progress, by id."""
         served: dict[int, Stream] = {}
         waiting = self.waiting
         while waiting and self.can_pump:
@@ -248,7 +258,7 @@ class Sender:
 
     @property
     def can_pump(self) -> bool:
-        """Whether some stream has data that windows and room admit."""
+        """Whether a stream has queued data that flow control and the output buffer allow to send."""
         return (
             bool(self.waiting)
             and self.room
@@ -257,7 +267,7 @@ class Sender:
         )
 
     def forget(self, stream: Stream) -> None:
-        """Drop what a stream has queued, and its turn: it was reset."""
+        """Discard the queued data of a stream that was reset, and stop scheduling it."""
         self.held_bytes -= sum(len(piece.data) for piece in stream.queue)
         self.untaken_bytes -= self._untaken.pop(stream, 0)
         stream.queue.clear()
@@ -265,13 +275,13 @@ class Sender:
         self.waiting.pop(stream, None)
 
     def forget_all(self) -> None:
-        """Drop what all streams have queued: the connection is over."""
+        """Discard the queued data of all streams, because the connection has ended."""
         self.held_bytes = self.untaken_bytes = 0
         self._untaken.clear()
         self.waiting.clear()
 
     def widen(self, stream: Stream, increment: int) -> None:
-        """Let the peer take more of a stream (RFC 9113 section 6.9.1)."""
+        """Apply a WINDOW_UPDATE to a stream's send window (RFC 9113 section 6.9.1)."""
         stream.send_window += increment
         if stream.send_window > frames.LARGEST_WINDOW_BYTES:
             raise StreamBroken(stream.id, ErrorCode.FLOW_CONTROL_ERROR, "the window is too large")
@@ -279,7 +289,7 @@ class Sender:
             self._schedule(stream)
 
     def resize_windows(self, initial_bytes: int, streams: Iterable[Stream]) -> None:
-        """Change every stream's window by the difference (RFC 9113 section 6.9.2)."""
+        """Adjust every stream's send window to a new initial window size (RFC 9113 section 6.9.2)."""
         difference = initial_bytes - self.initial_window
         if not difference:
             return
@@ -290,9 +300,10 @@ class Sender:
             self.widen(stream, difference)
 
     def _empty(self, stream: Stream, *, end: bool) -> None:
-        """End a body, for which no window is needed (section 6.9.1).
+        """Send an empty DATA frame to end a body, which needs no window (RFC 9113 section 6.9.1).
 
-        It waits for one that is negative: the PyPI library h2 calls it overrun otherwise.
+        The frame still waits while the window is negative, because the h2 library reports an
+        overrun otherwise.
         """
         if stream.queue:
             stream.queue[-1].end |= end
@@ -302,12 +313,15 @@ class Sender:
             self._emit_data(stream, b"", end=True)
 
     def _schedule(self, stream: Stream) -> None:
-        """Give the stream a turn, unless its own window is shut: `widen` does it then."""
+        """Add the stream to the round robin.
+
+        If its window is closed, ``increase_window`` does so later.
+        """
         if stream.send_window > 0:
             self.waiting.setdefault(stream)
 
     def _serve(self, stream: Stream) -> bool:
-        """Send at most one DATA frame of a stream, and the blocks around it."""
+        """Send at most one DATA frame of a stream, and the header blocks before and after it."""
         sent = False
         while stream.queue:
             piece = stream.queue[0]

@@ -1,4 +1,4 @@
-"""What one connection may cost: the parameters that both sides announce, and what is counted."""
+"""HTTP/2 settings, the resource limits of a connection, and its protection against floods."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ INITIAL_WINDOW_SIZE = 0x4
 MAX_FRAME_SIZE = 0x5
 MAX_HEADER_LIST_SIZE = 0x6
 
-STRAINED = 0.9  # of what a peer may do at once: whoever has less left is watched
-SMALL_HEAD_BYTES = 2_048  # up to here a head is not counted: streams are, and that is enough
+STRAINED = 0.9  # of the burst; a peer with fewer tokens left is throttled
+SMALL_HEAD_BYTES = 2_048  # smaller heads are bounded by the limit on streams alone
 
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """``burst`` at once, and ``per_s`` a second in the long run."""
+    """The parameters of a token bucket: ``burst`` events at once, and ``per_s`` events/s sustained."""
 
     burst: int
     per_s: float
@@ -30,33 +30,33 @@ class Rate:
 
 @dataclass(frozen=True, slots=True)
 class H2Limits:
-    """What one connection may cost. Windows are what we announce to the peer.
+    """The resource limits of one HTTP/2 connection. The window sizes are announced to the peer.
 
-    Rates say how often the peer may do what costs us work and brings it nothing.
+    The rates limit frames that cost the server work without carrying a useful request.
     """
 
     max_concurrent_streams: int = 10_000
     stream_window_bytes: int = 256 * 1024
     connection_window_bytes: int = 1024 * 1024
-    header_list_bytes: int = 64 * 1024  # as RFC 9113 section 6.5.2 counts
+    header_list_bytes: int = 64 * 1024  # as defined by RFC 9113 section 6.5.2
     header_block_bytes: int = 64 * 1024  # compressed
-    large_heads_bytes: int = 4 * 1024 * 1024  # of the requests that are open at a time
+    large_heads_bytes: int = 4 * 1024 * 1024  # total for the open requests
     max_continuations: int = 16
-    output_bytes: int = 128 * 1024  # encoded frames held at a time, beyond which data waits
-    # Resets make us work for answers that nobody waits for, beyond what the limit of streams
-    # allows. One of a stream that has taken up its place for a second does not: so it may be one of
-    # 10,000 a second, no more than what whole requests cost, and is free, as when thousands of
-    # calls run into the same deadline.
+    output_bytes: int = 128 * 1024  # of encoded frames; further data stays queued
+    # Rapid resets make the server work on more requests than the limit on streams allows. The reset
+    # of a stream that has been open for a second is free: at most 10,000 of those fit into a
+    # second, which costs no more than ordinary requests, and they occur when thousands of calls
+    # reach the same deadline.
     resets: Rate = field(default_factory=lambda: Rate(burst=1_000, per_s=100.0))
     old_stream_s: float = 1.0
     idle_frames: Rate = field(default_factory=lambda: Rate(burst=10_000, per_s=2_000.0))
     settings_frames: Rate = field(default_factory=lambda: Rate(burst=50, per_s=1.0))
-    ping_interval_s: float = 5.0  # etcd behaviour: clients that ping more often are disconnected
+    ping_interval_s: float = 5.0  # as in etcd, clients that ping more often are disconnected
     ping_interval_without_streams_s: float = 7_200.0
     ping_strikes: int = 2
 
     def announced(self) -> bytes:
-        """Return the SETTINGS frame and WINDOW_UPDATE with which a server begins."""
+        """Return the SETTINGS and WINDOW_UPDATE frames that the server sends first."""
         own = frames.settings(
             (
                 (MAX_CONCURRENT_STREAMS, self.max_concurrent_streams),
@@ -69,9 +69,9 @@ class H2Limits:
 
 
 def parse(payload: bytes) -> Iterator[tuple[int, int]]:
-    """Yield (identifier, value) of a SETTINGS payload, checked (RFC 9113 section 6.5.2).
+    """Validate a SETTINGS payload and yield its (identifier, value) pairs (RFC 9113 section 6.5.2).
 
-    Raises ConnectionBroken for a value that is out of range. Unknown identifiers are passed on.
+    Raises H2ConnectionError for a value that is out of range. Unknown identifiers are yielded too.
     """
     if len(payload) % frames.SETTING.size:
         raise ConnectionBroken(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a broken length")
@@ -88,9 +88,9 @@ def parse(payload: bytes) -> Iterator[tuple[int, int]]:
 
 
 class Guard:
-    """A token bucket over one kind of frame, which joins ``strained`` when much of it is used.
+    """A token bucket for one kind of frame. It adds itself to ``depleted`` when it runs low.
 
-    It is filled up, by the clock, only then: that costs the well-behaved nothing.
+    Tokens are refilled only when the bucket is low, so well-behaved peers cause almost no work.
     """
 
     __slots__ = ("_rate", "_since_s", "_strained", "_what", "left", "most", "strained_at")
@@ -104,20 +104,22 @@ class Guard:
         self.strained_at = STRAINED * rate.burst
 
     def charge(self, now_s: float) -> None:
-        """Count one more; raise ConnectionBroken (ENHANCE_YOUR_CALM) when they are too many."""
+        """Take one token; raise H2ConnectionError (ENHANCE_YOUR_CALM) if none is left."""
         self.left -= 1.0
         if self.left < self.strained_at:
             self.check(now_s)
 
     def check(self, now_s: float) -> None:
-        """Judge what is left when it is less than ``strained_at``; see `charge`."""
+        """Refill a low bucket. Mark it as depleted if it stays low, and raise if it is empty."""
         if self.is_strained(now_s):
             self._strained.add(self)
             if self.left < 0.0:
                 raise ConnectionBroken(ErrorCode.ENHANCE_YOUR_CALM, f"too many {self._what}")
 
     def is_strained(self, now_s: float) -> bool:
-        """Whether much of what is allowed has been used."""
+        """Refill the bucket for the elapsed time, and return whether it is still below the
+        threshold.
+        """
         if self.left < self.strained_at:
             earned = max(0.0, now_s - self._since_s) * self._rate.per_s
             self.left = min(self.most, self.left + earned)
@@ -126,10 +128,10 @@ class Guard:
 
 
 class PingPolicy:
-    """Pings closer together than allowed are strikes; too many strikes end the connection.
+    """Disconnects clients that ping too often, as grpc-go does, with etcd's minimum interval.
 
-    What the server sends in between forgives them, so that clients which measure the link while
-    data flows are not punished (grpc-go behaviour, with etcd's minimum interval).
+    Each ping that comes too early is a strike. Any headers or data from the server reset the
+    strikes, so clients that measure the link during a transfer are not penalized.
     """
 
     __slots__ = ("_interval_s", "_last_s", "_most", "_strikes", "_without_streams_s", "forgiven")
@@ -140,10 +142,10 @@ class PingPolicy:
         self._most = most
         self._last_s: float | None = None
         self._strikes = 0
-        self.forgiven = True  # set by the sender when it sends headers or data
+        self.forgiven = True  # since the last ping; set by ``FrameSender``
 
     def pinged(self, now_s: float, *, streams: bool) -> None:
-        """Count a ping; raise ConnectionBroken (ENHANCE_YOUR_CALM) at the last strike."""
+        """Count a ping; raise H2ConnectionError (ENHANCE_YOUR_CALM) after too many strikes."""
         if self.forgiven:
             self.forgiven = False
             self._strikes = 0
@@ -158,19 +160,22 @@ class PingPolicy:
 
 
 class LargeHeads:
-    """The sizes of large heads. Streams that have ended are looked for when room is needed."""
+    """Limits the total size of the large request heads that a connection has open.
+
+    Closed streams are removed lazily, when the limit is reached.
+    """
 
     __slots__ = ("_bytes", "_most_bytes", "_sizes")
 
     def __init__(self, most_bytes: int) -> None:
         self._most_bytes = most_bytes
         self._bytes = 0
-        self._sizes: dict[int, int] = {}  # by the stream's number
+        self._sizes: dict[int, int] = {}  # by stream id
 
     def admit(self, stream_id: int, size_bytes: int, alive: Container[int]) -> None:
-        """Count a head; raise StreamBroken (REFUSED_STREAM) if the open streams have too much.
+        """Count a request head; raise H2StreamError (REFUSED_STREAM) if it would exceed the limit.
 
-        ``alive`` are the numbers of the streams that still exist.
+        ``alive`` contains the ids of the streams that are still open.
         """
         if self._bytes + size_bytes > self._most_bytes:
             self._sizes = {one: size for one, size in self._sizes.items() if one in alive}
