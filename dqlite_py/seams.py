@@ -1,10 +1,10 @@
-"""The four doors through which a replica reaches the world: clock, threads, disk, network.
+"""The four interfaces through which a replica reaches the outside: clock, threads, disk, network.
 
-Everything in ``replica``, ``sqlite``, ``journal`` and ``peers`` is handed objects of these shapes
-and never imports ``time``, ``threading``, ``os`` or ``socket``, because the simulator runs that
-very code on a virtual world. Coroutines may use ``asyncio`` (sleep, timeout, Future): the simulator
-supplies an event loop whose time is virtual. Randomness is a ``random.Random`` handed in by the
-composition root.
+Code in ``replica``, ``sqlite``, ``journal`` and ``peers`` receives implementations of these
+protocols and never imports ``time``, ``threading``, ``os`` or ``socket``, so the simulator can run
+the same code in a virtual world. Coroutines may use ``asyncio`` (sleep, timeout, Future), because
+the simulator supplies an event loop with virtual time. Randomness comes from a ``random.Random``
+that the composition root passes in.
 """
 
 from __future__ import annotations
@@ -31,40 +31,44 @@ class Random(Protocol):
 
 
 class Clock(Protocol):
-    """Time as one replica sees it."""
+    """The monotonic clock and the wall clock of one replica."""
 
     def now_s(self) -> float:
-        """Return monotonic seconds; comparable only within one process life."""
+        """Return monotonic time in seconds. Values are comparable only within one process."""
 
     def wall_s(self) -> float:
-        """Return Unix seconds; for identifiers and logs, never for ordering or expiry."""
+        """Return Unix time in seconds.
+
+        Use it for identifiers and logs, never for ordering or expiry.
+        """
 
 
 def until_next(now_s: float, every_s: float) -> float:
-    """Return how long to sleep for what is done about every ``every_s`` seconds.
+    """Return the delay until the clock next shows a multiple of ``interval_s``.
 
-    It ends when the clock shows a multiple of that. So all that is done now and then wakes the
-    process together, which is most of what it costs.
+    Periodic tasks that sleep this way wake the process together, and the wakeup is most of their
+    cost.
     """
     left_s = every_s - now_s % every_s
-    return left_s if left_s > every_s / 8 else left_s + every_s  # a timer may be early by a little
+    return left_s if left_s > every_s / 8 else left_s + every_s  # a timer may fire slightly early
 
 
 class Worker(Protocol):
     """One thread that runs jobs in the order given, off the event loop."""
 
     def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Queue ``job``; the returned future settles on the event loop with its result or error.
+        """Queue ``job``, and return a future that gets its result or exception on the event loop.
 
-        Jobs never overlap and never overtake each other. Cancelling the future does not stop a
-        job that has been queued.
+        Jobs run one at a time, in order. Cancelling the future does not stop a queued job.
         """
 
     def run_short(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Like ``run``, for a job of well under a millisecond that hardly ever waits for a disk.
+        """Like ``run``, for a job that takes well under a millisecond and rarely waits for the
+        disk.
 
-        If every earlier job has ended and its future has settled, it may run here and now instead:
-        handing it over would take longer than the job; then the future is done on return.
+        If all earlier jobs have finished and their futures are done, the job may run inline,
+        because a thread switch would take longer than the job. The returned future is then already
+        done.
         """
 
     def close(self) -> None:
@@ -72,13 +76,13 @@ class Worker(Protocol):
 
 
 class Workers(Protocol):
-    """Makes workers; each is one thread in a real process."""
+    """Creates workers. In a real process, each worker is one thread."""
 
     def serial(self, name: str) -> Worker:
-        """Return a new worker; ``name`` labels its thread."""
+        """Return a new worker whose thread is called ``name``."""
 
     def notify(self, callback: Callable[[], None]) -> None:
-        """From inside a running job: call ``callback`` on the event loop soon."""
+        """Schedule ``callback`` on the event loop. Call this from inside a running job."""
 
 
 class DiskFile(Protocol):
@@ -100,7 +104,7 @@ class DiskFile(Protocol):
         """Return the file's length in bytes."""
 
     def close(self) -> None:
-        """Close the file; says nothing about durability."""
+        """Close the file. This does not make its data durable."""
 
 
 class Disk(Protocol):
@@ -110,7 +114,7 @@ class Disk(Protocol):
         """Open for reading and writing; with ``create`` the file must not exist yet (mode 0600)."""
 
     def read(self, path: str) -> bytes:
-        """Return a whole file; raise ``FileNotFoundError`` if absent."""
+        """Return the content of a file; raise ``FileNotFoundError`` if it does not exist."""
 
     def rename(self, source: str, target: str) -> None:
         """Atomically replace ``target``; durable only after ``sync_dir`` of its directory."""
@@ -119,41 +123,41 @@ class Disk(Protocol):
         """Remove a file; durable only after ``sync_dir``."""
 
     def mkdir(self, path: str) -> None:
-        """Create a directory (mode 0700), and its parents, unless it exists."""
+        """Create a directory with mode 0700, and its parents, unless it exists."""
 
     def rmtree(self, path: str) -> None:
-        """Remove a directory and all below it; absent is not an error."""
+        """Remove a directory tree. A missing directory is not an error."""
 
     def listdir(self, path: str) -> list[str]:
         """Return the names in a directory, sorted."""
 
     def exists(self, path: str) -> bool:
-        """Tell whether a file or directory is there."""
+        """Return whether a file or directory exists."""
 
     def sync_dir(self, path: str) -> None:
         """Make creations, renames and removals in a directory durable."""
 
     def free_bytes(self, path: str) -> int:
-        """Return how much more may be written to the file system of an existing ``path``."""
+        """Return the free space of the file system that holds ``path``, which must exist."""
 
     def capacity_bytes(self, path: str) -> int:
-        """Return the total size of the file system of an existing ``path``."""
+        """Return the total size of the file system that holds ``path``, which must exist."""
 
     def allocate(self, path: str, length: int) -> None:
-        """Create ``path`` unless it exists, and give its first ``length`` bytes disk blocks."""
+        """Create ``path`` unless it exists, and preallocate its first ``length`` bytes on disk."""
 
     def lock(self, path: str) -> Callable[[], None]:
-        """Take the exclusive lock file ``path``; return its release.
+        """Take an exclusive lock on the file ``path``, and return a function that releases it.
 
-        Raises ``BlockingIOError`` when another process holds it.
+        Raises ``BlockingIOError`` if another process holds the lock.
         """
 
 
 def replace_file(disk: Disk, path: str, data: bytes) -> None:
-    """Atomically and durably make ``data`` the content of ``path``.
+    """Atomically and durably replace the content of ``path`` with ``data``.
 
-    Ordering: temporary file, fdatasync, rename, directory fsync. After a crash at any instant the
-    file holds the old or the new content, whole.
+    The steps are: write a temporary file, fdatasync, rename, fsync the directory. After a crash at
+    any point, the file has either the complete old or the complete new content.
     """
     temporary = path + ".tmp"
     if disk.exists(temporary):
@@ -177,7 +181,7 @@ class TlsFailed(ConnectionError):
 
 
 class Stream(Protocol):
-    """One ordered byte connection between two members."""
+    """An ordered byte stream between two members, such as a TCP connection."""
 
     async def read_exactly(self, length: int) -> bytes:
         """Return exactly ``length`` bytes; raise ``ConnectionError`` if the stream ends first."""
@@ -186,26 +190,26 @@ class Stream(Protocol):
         """Queue bytes to be sent; never blocks."""
 
     async def receive(self, take: Callable[[bytes], None]) -> NoReturn:
-        """Call ``take`` with each piece in the moment it arrives, first with what is unread.
+        """Call ``take`` with any buffered input, and then with each chunk as soon as it arrives.
 
-        Raises ``ConnectionError`` when the stream ends, or what ``take`` raises; it is not called
-        again then.
+        Raises ``ConnectionError`` when the stream ends. If ``take`` raises, it is not called again
+        and its exception propagates.
         """
 
     def buffered_bytes(self) -> int:
-        """Return how many written bytes have not left yet."""
+        """Return the number of written bytes that have not been sent yet."""
 
     def close(self) -> None:
-        """Close at once; pending bytes may be lost."""
+        """Close the stream immediately. Unsent bytes may be lost."""
 
     def peer_address(self) -> str:
         """Return a printable address of the other side."""
 
 
 class Network(Protocol):
-    """Makes connections between members.
+    """Creates connections between members.
 
-    An address is ``host:port``, or ``https://host:port`` for one that must be under TLS.
+    An address is ``host:port``, or ``https://host:port`` if it requires TLS.
     """
 
     async def connect(self, address: str) -> Stream:
@@ -214,4 +218,6 @@ class Network(Protocol):
     async def listen(
         self, addresses: Sequence[str], accept: Callable[[Stream], Awaitable[None]]
     ) -> Callable[[], None]:
-        """Serve ``accept(stream)`` for each inbound stream; return a function that stops it."""
+        """Run ``accept(stream)`` for each inbound connection; return a function that stops
+        listening.
+        """

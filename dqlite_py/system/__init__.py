@@ -1,1 +1,1 @@
-"""The real operating system behind the seams: clock, threads, disk, network."""
+"""Operating system services: the real clock, threads, disk and network behind the seams, and TLS."""

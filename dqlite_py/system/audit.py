@@ -19,12 +19,12 @@ log = logging.getLogger("dqlite_py.audit")
 
 WINDOW_S: Final = 60.0
 ROUTINE_LINES: Final = 10  # per window, source and client address
-CHANGE_LINES: Final = 1000  # the same, for successful administrative changes
-MAX_CLIENTS: Final = 16  # per window and source; further addresses share OTHER
-MAX_SOURCES: Final = 10_000  # per window; further users share OTHER
+CHANGE_LINES: Final = 1000  # likewise, for successful administrative changes
+MAX_CLIENTS: Final = 16  # per window and source; further addresses share OVERFLOW_LABEL
+MAX_SOURCES: Final = 10_000  # per window; further users share OVERFLOW_LABEL
 MAX_FIELD_CHARS: Final = 200
 OTHER: Final = "(other)"
-UNKNOWN_USER: Final = "(unknown)"  # replaces a name that no user has, which may be a password
+UNKNOWN_USER: Final = "(unknown)"  # replaces a nonexistent user name, which may be a password
 
 Value = str | int | bool
 
@@ -86,7 +86,8 @@ class AuditLog:
         is_change: bool = False,
         **fields: Value,
     ) -> None:
-        """Log an event like `write`, or count it for the summary of this window.
+        """Log an event like `log_event`, or count it for this window's summary if it is over the
+        limit.
 
         ``is_change`` marks an administrative change, which has a larger allowance if it succeeded.
         """
@@ -98,7 +99,7 @@ class AuditLog:
             usage.suppressed[event] += 1
 
     async def run(self) -> None:
-        """End a window every ``WINDOW_S``, and the last one when cancelled."""
+        """End a rate-limit window every ``RATE_LIMIT_WINDOW_S``, and the last one when cancelled."""
         try:
             while True:
                 await asyncio.sleep(WINDOW_S)

@@ -1,4 +1,4 @@
-"""Time on the real machine."""
+"""The real clock behind the ``Clock`` seam."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import time
 
 
 class SystemClock:
-    """The operating system's clocks, as ``seams.Clock``: its own functions, for they are hot."""
+    """The operating system's clocks as a ``seams.Clock``, without wrappers because they are hot."""
 
     now_s = staticmethod(time.monotonic)
     wall_s = staticmethod(time.time)

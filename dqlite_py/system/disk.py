@@ -14,23 +14,23 @@ from typing import BinaryIO
 log = logging.getLogger(__name__)
 
 SLOW_S = 1.0
-"""Seconds after which making data durable is told of (etcd behaviour): elections depend on it."""
-_ZEROS_BYTES = 64 << 10  # written at once where the file system cannot preallocate
+"""A sync that takes this long is logged, as in etcd, because slow syncs cause elections."""
+_ZEROS_BYTES = 64 << 10  # per write, where the file system cannot preallocate
 UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 
 
 def _tell_slow(descriptor: int, took_s: float) -> None:
     path = ""
-    with suppress(OSError):  # where there is no /proc, what was written is durable all the same
+    with suppress(OSError):  # without /proc, the warning just lacks the path
         path = os.readlink(f"/proc/self/fd/{descriptor}")
     log.warning("the disk is slow", extra={"path": path, "took_s": round(took_s, 1)})
 
 
 class OsFile:
-    """One open file descriptor.
+    """An open file descriptor, as a ``seams.DiskFile``.
 
-    Reads and writes carry their own offset, so that any number of threads may use one object.
-    ``observe`` is told how many seconds each successful ``fdatasync`` took.
+    Reads and writes take an explicit offset, so several threads may share one object. ``observe``
+    receives the duration in seconds of each successful ``fdatasync``.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -97,7 +97,7 @@ class OsDisk:
         return OsFile(os.open(path, flags, 0o600))
 
     def read(self, path: str) -> bytes:
-        """Return a whole file; raise ``FileNotFoundError`` if absent."""
+        """Return the content of a file; raise ``FileNotFoundError`` if it does not exist."""
         with open(path, "rb") as file:
             return file.read()
 
@@ -110,10 +110,10 @@ class OsDisk:
         os.unlink(path)
 
     def mkdir(self, path: str) -> None:
-        """Create a directory and its parents, unless it exists.
+        """Create a directory and its parents with mode 0700, unless it exists.
 
-        The last directory gets mode 0700. Each new name is made durable in its parent, because
-        files synced inside a directory that vanishes at a power cut vanish with it.
+        The parent of each new directory is synced, because a power failure that loses a directory
+        also loses the synced files in it.
         """
         if os.path.isdir(path):
             return
@@ -123,12 +123,12 @@ class OsDisk:
         self.sync_dir(parent)
 
     def rmtree(self, path: str) -> None:
-        """Remove a directory and all below it; absent is not an error."""
+        """Remove a directory tree. A missing directory is not an error."""
         if not os.path.lexists(path):
             return
-        if os.path.islink(path):  # what it leads to is somebody else's
+        if os.path.islink(path):  # the target of a symlink is not ours to delete
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
-        # shutil's would bring half a megabyte of ways to pack files into every server.
+        # Importing shutil would add half a megabyte of compression modules to every server.
         with os.scandir(path) as listed:
             found = list(listed)
         for one in found:
@@ -143,7 +143,7 @@ class OsDisk:
         return sorted(os.listdir(path))
 
     def exists(self, path: str) -> bool:
-        """Tell whether a file or directory is there."""
+        """Return whether a file or directory exists."""
         return os.path.lexists(path)
 
     def sync_dir(self, path: str) -> None:
@@ -159,17 +159,17 @@ class OsDisk:
             os.close(descriptor)
 
     def free_bytes(self, path: str) -> int:
-        """Return how much more may be written to the file system of an existing ``path``."""
+        """Return the free space of the file system that holds ``path``, which must exist."""
         found = os.statvfs(path)
         return found.f_bavail * found.f_frsize
 
     def capacity_bytes(self, path: str) -> int:
-        """Return the total size of the file system of an existing ``path``."""
+        """Return the total size of the file system that holds ``path``, which must exist."""
         found = os.statvfs(path)
         return found.f_blocks * found.f_frsize
 
     def allocate(self, path: str, length: int) -> None:
-        """Create ``path`` unless it exists, and give its first ``length`` bytes disk blocks."""
+        """Create ``path`` unless it exists, and preallocate its first ``length`` bytes on disk."""
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         with closing(OsFile(descriptor)) as file:
             try:
@@ -181,10 +181,10 @@ class OsDisk:
                     file.pwrite(bytes(min(_ZEROS_BYTES, length - at)), at)
 
     def lock(self, path: str) -> Callable[[], None]:
-        """Take the exclusive lock file ``path``; return its release.
+        """Take an exclusive lock on the file ``path``, and return a function that releases it.
 
-        Raises ``BlockingIOError`` when another process holds it. The kernel drops the lock when
-        the process ends, however it ends; the file itself stays.
+        Raises ``BlockingIOError`` if another process holds the lock. The kernel releases the lock
+        when the process exits for any reason; the file itself remains.
         """
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -196,7 +196,10 @@ class OsDisk:
 
 
 class TimedDisk(OsDisk):
-    """The machine's file system; files below ``directory`` report to ``observe``, on any thread."""
+    """An ``OsDisk`` that reports the fdatasync latency of files under ``directory`` to ``observe``.
+
+    ``observe`` may be called on any thread.
+    """
 
     def __init__(self, directory: str, observe: Callable[[float], None]) -> None:
         self._prefix = directory.rstrip("/") + "/"

@@ -1,4 +1,4 @@
-"""Which event loop a member runs on."""
+"""The choice of the event loop implementation."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from importlib.util import find_spec
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Return a loop of uvloop's when it is installed, of asyncio's otherwise."""
+    """Return a new uvloop event loop if uvloop is installed, otherwise a standard asyncio loop."""
     if find_spec("uvloop") is None:
         return asyncio.new_event_loop()
     loop: asyncio.AbstractEventLoop = import_module("uvloop").new_event_loop()

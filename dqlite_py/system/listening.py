@@ -1,6 +1,6 @@
-"""Sockets that listen at an address as people write it: a name, an address, or every address.
+"""Listening sockets for a host name, an IP address or a wildcard address.
 
-And whether a server could listen where it is told to, found out before it depends on that.
+The module also checks at startup that the configured addresses can be bound.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from dqlite_py.errors import StartRefused
 BACKLOG = 1024
 EVERYWHERE = {"": socket.AF_INET6, "0.0.0.0": socket.AF_INET, "::": socket.AF_INET6}  # noqa: S104
 NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-PORT_TRIES = 16  # to find one port that is free on every address of a name
+PORT_TRIES = 16  # to find a port that is free on every address of a host name
 
 
 class _Place(NamedTuple):
-    """One address to listen at; ``dual`` takes IPv4 on a socket of IPv6 as well."""
+    """A resolved address to bind. With ``dual``, the IPv6 socket also accepts IPv4."""
 
     family: int
     address: tuple[Any, ...]
@@ -31,15 +31,15 @@ class _Place(NamedTuple):
 async def listen_at(
     host: str, port: int, *, beside: Collection[tuple[str, int]] = (), reuse_port: bool = False
 ) -> list[socket.socket]:
-    """Return sockets that listen at ``port`` on every address of ``host`` that this machine has.
+    """Return sockets that listen on ``port`` at every local address of ``host``.
 
-    Of a name, addresses that do not exist here are left out: /etc/hosts often says that localhost
-    is ::1 too where IPv6 is off. ``0.0.0.0`` and ``::`` both mean every address of IPv4 and IPv6
-    (etcd behaviour), unless ``beside``, all that the caller listens at, has more of the other
-    family at that port. For port 0 all get the same free port.
+    Addresses of a host name that this machine lacks are skipped: /etc/hosts often maps localhost to
+    ::1 even where IPv6 is disabled. As in etcd, ``0.0.0.0`` and ``::`` both mean all IPv4 and IPv6
+    addresses, unless ``all_addresses``, the caller's complete list, uses the same port with the
+    other family. With port 0, all sockets get the same free port.
 
-    Raises OSError, with nothing left open, if no address exists, or if one that exists can not be
-    had: half the clients of a name would reach a stranger.
+    Raises OSError, and leaves no socket open, if no address exists or if an existing one cannot be
+    bound. Otherwise some clients of the host name would reach another process.
     """
     places = await _places(host, port, beside)
     for left in reversed(range(PORT_TRIES)):
@@ -62,13 +62,13 @@ async def _places(host: str, port: int, beside: Collection[tuple[str, int]]) -> 
     except socket.gaierror:
         if host != "localhost":
             raise
-        # A container may have no /etc/hosts; what this name means is known without (RFC 6761).
+        # A container may have no /etc/hosts, but RFC 6761 defines what localhost means.
         return [_Place(socket.AF_INET, ("127.0.0.1", port)), _Place(socket.AF_INET6, ("::1", port))]
     return list(dict.fromkeys(_Place(int(one[0]), tuple(one[4])) for one in found))
 
 
 def _family(host: str) -> socket.AddressFamily | None:
-    """Return the family of an address; None for a name, which may be of both."""
+    """Return the family of an IP address, or None for a host name, which may resolve to both."""
     if host in EVERYWHERE:
         return EVERYWHERE[host]
     if ":" in host:
@@ -119,12 +119,12 @@ def _open(place: _Place, port: int, reuse_port: bool) -> socket.socket:
 
 
 def ipv4_of(host: str) -> str:
-    """Return a client's address as IPv4 has it, though it came through a socket of IPv6."""
+    """Return the IPv4 form of an IPv4-mapped IPv6 address; other addresses are unchanged."""
     return host.removeprefix("::ffff:")
 
 
 def why_not(error: OSError | ValueError) -> str:
-    """Return in a few words why an address can not be listened on."""
+    """Return a short description of an error from resolving, binding or connecting to an address."""
     if isinstance(error, socket.gaierror):
         return "unknown host"
     if isinstance(error, OSError) and error.errno:
@@ -137,7 +137,7 @@ PEERS: Final = "listen-peer-urls"
 
 
 class Place(NamedTuple):
-    """Where a server will listen, and the setting that says so."""
+    """A host and port on which the server will listen, and the setting that configures them."""
 
     host: str
     port: int
@@ -145,10 +145,10 @@ class Place(NamedTuple):
 
 
 async def require_free(places: Sequence[Place], *, reuse_port: bool = False) -> None:
-    """Listen at all ``places`` at once, for a moment.
+    """Check that all ``addresses`` can be bound at the same time, by listening on them briefly.
 
-    With ``reuse_port`` a port may be shared, as ``SO_REUSEPORT`` has it. Raises StartRefused naming
-    the first place that can not be had and its setting.
+    ``reuse_port`` sets ``SO_REUSEPORT``, which allows a shared port. Raises StartRefused with the
+    first unavailable address and its setting.
     """
     sockets: list[socket.socket] = []
     try:
@@ -167,7 +167,7 @@ async def require_free(places: Sequence[Place], *, reuse_port: bool = False) -> 
 
 
 def _remedy(place: Place, error: OSError | ValueError) -> str:
-    """Return why a server can not listen at ``place``, and what to do."""
+    """Return why the server cannot listen on an address, and what the operator can do."""
     if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
         own = " or, if --initial-cluster has it, --name" if place.setting == PEERS else ""
         return f"this machine has no such address; correct --{place.setting}{own}"

@@ -1,4 +1,4 @@
-"""What a line of the log says besides its words: the fields given as ``extra``."""
+"""Formatting of the structured fields of log records, which callers pass as ``extra``."""
 
 from __future__ import annotations
 
@@ -7,23 +7,25 @@ from typing import Any, Final
 
 from dqlite_py.system.escaping import printable
 
-# What every record has by itself.
+# The attributes that every log record has.
 _BUILT_IN: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
 def fields_of(record: logging.LogRecord) -> dict[str, Any]:
-    """Return what was passed as ``extra``."""
+    """Return the fields that were passed to the logger as ``extra``."""
     return {key: value for key, value in vars(record).items() if key not in _BUILT_IN}
 
 
 def with_fields(record: logging.LogRecord) -> str:
-    """Return the record's words, and its fields behind them as ``key=value``."""
+    """Return the record's message, followed by its extra fields as ``key=value``."""
     parts = [f"{key}={quoted(value)}" for key, value in fields_of(record).items()]
     return " ".join([record.getMessage(), *parts])
 
 
 def quoted(value: Any) -> str:
-    """Return ``value`` as text; quote it if it is empty, has blanks or quotes, or needs escapes."""
+    """Return ``value`` as text, quoted if it is empty or has spaces, quotes, "=" or control
+    characters.
+    """
     text = str(value)
     if text and text.isprintable() and not any(character in text for character in ' "='):
         return text
@@ -32,14 +34,17 @@ def quoted(value: Any) -> str:
 
 
 class FieldsTold(logging.Handler):
-    """Puts the fields of records into their words, for an application's own handlers.
+    """Appends a record's extra fields to its message, for the handlers of an embedding application.
 
-    These hardly ever print ``extra``. It belongs on the logger ``dqlite_py``, which records pass on
-    their way to the root. The fields stay where they are, for handlers that know them.
+    Such handlers rarely print ``extra``. Install this handler on the logger ``dqlite_py``, which
+    records pass before they reach the root logger. The fields also remain attributes of the record.
     """
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Change the record; print it as Python would if the application has no handlers."""
+        """Rewrite the record's message.
+
+        If the application has no handlers, print it as Python would.
+        """
         record.msg, record.args = with_fields(record), None
         last = logging.lastResort
         if not logging.root.handlers and last is not None and record.levelno >= last.level:

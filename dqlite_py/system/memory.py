@@ -1,4 +1,4 @@
-"""How much memory this process may use, and how it goes back to the system."""
+"""The memory limit of this process, and malloc tuning that returns freed memory to the system."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import asyncio
 import ctypes
 import os
 
-LARGE_BYTES = 4 * 1024 * 1024  # smaller ones are on the way of each large put, ten times over
+LARGE_BYTES = 4 * 1024 * 1024  # each large put allocates smaller blocks about ten times
 KEPT_BYTES = 8 * 1024 * 1024
 GIVEN_BACK_EVERY_S = 10.0
-HEAPS = 2  # the event loop's, and one for all other threads: each keeps what its threads free
+HEAPS = 2  # the event loop's, and one for all other threads; each retains freed memory
 _MINOR_FAULTS = 7  # the field of /proc/PID/stat, counted after the command's name
-_TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8  # as M_... in glibc's malloc.h
+_TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8  # the M_* constants of glibc's malloc.h
 
 
 def available_bytes(root: str = "") -> int:
@@ -43,7 +43,7 @@ def page_faults(thread_id: int) -> int:
 
 
 def _read(path: str) -> str:
-    """Return a file of the kernel, or an empty text if this system does not have it."""
+    """Return the content of a /proc or /sys file, or an empty string if it cannot be read."""
     try:
         with open(path, errors="replace") as file:
             return file.read()
@@ -52,12 +52,12 @@ def _read(path: str) -> str:
 
 
 def return_large_blocks() -> None:
-    """Give blocks of LARGE_BYTES and more back as soon as they are free, where glibc is.
+    """Make glibc's malloc unmap large blocks as soon as they are freed. Does nothing without glibc.
 
-    Left alone it keeps them, up to 32 MiB each, once the first of their size was freed: a crowd of
-    large answers would stay in the process for good. With a limit of ours it no longer raises the
-    other one either, so up to KEPT_BYTES of small blocks are kept: to give them back and take them
-    again costs every call.
+    By default, glibc raises its mmap threshold up to 32 MiB once such a block is freed, so a burst
+    of large responses would stay in the process forever. Fixing that threshold also fixes the trim
+    threshold, which is therefore set too: returning and reacquiring small blocks would slow every
+    request.
     """
     choose = getattr(ctypes.CDLL(None), "mallopt", None)
     if choose is not None:
@@ -67,10 +67,10 @@ def return_large_blocks() -> None:
 
 
 def return_free_pages() -> None:
-    """Give back every page on which no block is in use, where glibc is; any thread.
+    """Return all unused heap pages to the system. Thread-safe; does nothing without glibc.
 
-    By itself glibc gives back the end of its heap alone. So one small block that stays keeps all
-    below it: after a replay, or a crowd of large puts, a third of the process.
+    On its own, glibc trims only the top of the heap, so one small live block retains everything
+    below it. After a log replay or a burst of large puts, that can be a third of the process.
     """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
@@ -78,7 +78,7 @@ def return_free_pages() -> None:
 
 
 async def keep_small() -> None:
-    """Return free pages now and then until cancelled; milliseconds on a thread."""
+    """Call ``trim_heap`` periodically until cancelled. Each call takes milliseconds in a thread."""
     while True:
         await asyncio.sleep(GIVEN_BACK_EVERY_S)
         await asyncio.to_thread(return_free_pages)

@@ -6,7 +6,8 @@ import os
 from contextlib import suppress
 from typing import BinaryIO, Final
 
-_NOEXEC_SEAL: Final = 0x8  # linux/memfd.h: hardened kernels require it, those before 6.3 refuse it
+# linux/memfd.h: hardened kernels require it, kernels before 6.3 reject it.
+_NOEXEC_SEAL: Final = 0x8
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - the file has no name there
 
 

@@ -1,4 +1,4 @@
-"""TCP on the real machine, under TLS where an address asks for it, as ``seams.Network``."""
+"""The real network behind the ``Network`` seam: TCP, with TLS for ``https://`` addresses."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from dqlite_py.system.listening import BACKLOG, ipv4_of, listen_at, why_not
 from dqlite_py.system.tls.contexts import why
 
 READ_BUFFER_BYTES = 1 << 20
-"""Received bytes held before the peer is told, by TCP's window, to wait."""
+"""The input that is buffered before reading pauses and TCP applies backpressure to the peer."""
 
 TLS_HANDSHAKE_TIMEOUT_S = 5.0
-"""What either side may take until TLS stands."""
+"""The time limit of a TLS handshake, for both inbound and outbound connections."""
 
 SECURE_PREFIX = "https://"
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkTls:
-    """The contexts of connections to and from addresses that ask for TLS."""
+    """The TLS contexts for inbound and outbound connections on ``https://`` addresses."""
 
     listening: ssl.SSLContext
     dialling: ssl.SSLContext
 
 
 def split_scheme(address: str) -> tuple[bool, str]:
-    """Tell whether ``address`` asks for TLS, and return its ``host:port``."""
+    """Return whether ``address`` requires TLS, and its ``host:port`` part."""
     return address.startswith(SECURE_PREFIX), address.removeprefix(SECURE_PREFIX)
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """Split ``host:port``; an IPv6 host stands in brackets.
+    """Split ``host:port`` into host and port. An IPv6 host must be in brackets.
 
-    Raises ValueError with one line naming the address.
+    Raises ValueError with a one-line message that names the address.
     """
     host, colon, port = address.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
@@ -52,7 +52,7 @@ def parse_address(address: str) -> tuple[str, int]:
 
 
 class TcpStream(asyncio.Protocol):
-    """One TCP connection, as ``seams.Stream``; at most one coroutine reads."""
+    """One TCP connection, as a ``seams.Stream``. Only one coroutine may read at a time."""
 
     def __init__(self, opened: Callable[[TcpStream], None] | None = None) -> None:
         self._opened = opened
@@ -91,14 +91,14 @@ class TcpStream(asyncio.Protocol):
         return data
 
     def write(self, data: bytes) -> None:
-        """Queue bytes to be sent; never blocks; bytes for a closed stream vanish."""
+        """Queue bytes to be sent, without blocking. Writes to a closed stream are discarded."""
         if self._transport is not None and not self._ended:
             self._transport.write(data)
 
     async def receive(self, take: Callable[[bytes], None]) -> NoReturn:
-        """Call ``take`` with each piece in the moment it arrives, first with what is unread.
+        """Call ``take`` with any buffered input, and then with each chunk as soon as it arrives.
 
-        Raises ConnectionError when the stream ends, or what ``take`` raises.
+        Raises ConnectionError when the stream ends. An exception from ``take`` propagates.
         """
         assert self._reader is None, "two coroutines read one stream"
         reader = self._reader = self._loop.create_future()
@@ -115,11 +115,11 @@ class TcpStream(asyncio.Protocol):
         raise ConnectionResetError(self._why_ended)
 
     def buffered_bytes(self) -> int:
-        """Return how many written bytes the kernel has not taken yet."""
+        """Return the number of written bytes that the kernel has not accepted yet."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     def close(self) -> None:
-        """Close at once; pending bytes may be lost. Closing twice is not an error."""
+        """Close the stream immediately. Unsent bytes may be lost. Closing twice is not an error."""
         if self._transport is not None:
             self._transport.abort()
 
@@ -129,7 +129,7 @@ class TcpStream(asyncio.Protocol):
 
     # --- asyncio.Protocol ---------------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Called by asyncio when the connection stands."""
+        """Set up a newly established connection, and announce it to the listener if it is inbound."""
         # uvloop's transports do not inherit from asyncio's, they only behave like them.
         transport = cast(asyncio.Transport, transport)
         self._transport = transport
@@ -147,11 +147,11 @@ class TcpStream(asyncio.Protocol):
             self._opened(self)
 
     def data_received(self, data: bytes) -> None:
-        """Called by asyncio with each piece received."""
+        """Pass a received chunk to the ``receive`` callback, or buffer it for ``read_exactly``."""
         if self._taker is not None:
             try:
                 self._taker(data)
-            except Exception as error:  # of whoever called ``receive``
+            except Exception as error:  # raised in the caller of ``receive``
                 self._taker = None
                 if self._reader is not None and not self._reader.done():
                     self._reader.set_exception(error)
@@ -164,11 +164,11 @@ class TcpStream(asyncio.Protocol):
             self._receive(wanted=False)
 
     def eof_received(self) -> bool:
-        """Called by asyncio when the other side is done; half-open streams are not kept."""
+        """Close the connection when the other side half-closes it."""
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Called by asyncio when the connection is gone; ``exc`` says why, if anything did."""
+        """Record why the connection ended, and wake the reader."""
         self._ended = True
         reason = why(exc) if isinstance(exc, ssl.SSLError) else exc
         self._why_ended = f"connection to {self._address}: {reason or 'closed by the other side'}"
@@ -189,10 +189,10 @@ class TcpStream(asyncio.Protocol):
 
 
 class TcpNetwork:
-    """Makes TCP connections; create and use it on one event loop.
+    """Creates TCP connections, as a ``seams.Network``. Create and use it on one event loop.
 
-    An address is ``host:port``, or ``https://host:port`` for TLS under ``tls``. With ``reuse_port``
-    listening sockets have SO_REUSEPORT.
+    An address is ``host:port``, or ``https://host:port`` for TLS with the contexts in ``tls``.
+    ``reuse_port`` sets SO_REUSEPORT on listening sockets.
     """
 
     def __init__(self, tls: NetworkTls | None = None, *, reuse_port: bool = False) -> None:
@@ -202,8 +202,8 @@ class TcpNetwork:
     async def connect(self, address: str) -> TcpStream:
         """Open a stream to ``address``; raise ConnectionError or OSError on failure.
 
-        A malformed address, and one that asks for TLS where there is none, raise ConnectionError
-        too. No timeout of its own, except that TLS must stand in 5 s.
+        A malformed address raises ConnectionError too, as does a TLS address if TLS is not
+        configured. Only the TLS handshake has a timeout; the caller must limit the rest.
         """
         secure, rest = split_scheme(address)
         try:
@@ -224,17 +224,18 @@ class TcpNetwork:
             )
         except ssl.SSLError as error:
             raise TlsFailed(f"TLS with {address}: {why(error)}") from error
-        except ValueError as error:  # no host can have that name, such as "a..b"
+        except ValueError as error:  # an invalid host name, such as "a..b"
             raise ConnectionError(f"{address!r} names no host: {error}") from error
         return stream
 
     async def listen(
         self, addresses: Sequence[str], accept: Callable[[TcpStream], Awaitable[None]]
     ) -> Callable[[], None]:
-        """Serve ``accept(stream)`` for each inbound stream; return a function that stops it.
+        """Run ``accept(stream)`` for each inbound connection; return a function that stops
+        listening.
 
-        Raises StartRefused naming the first address that cannot be listened on; then none is.
-        Stopping closes the listening sockets and cancels what ``accept`` is still doing.
+        Raises StartRefused with the first address that cannot be bound, and then listens on none.
+        Stopping closes the listening sockets and cancels the running ``accept`` calls.
         """
         listener = _Listener(accept, self._tls, self._reuse_port)
         try:
@@ -264,7 +265,7 @@ class _Listener:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def place(self, address: str) -> tuple[str, int]:
-        """Return the host and the port of ``address``; raise StartRefused if it can not be one."""
+        """Return the host and port of ``address``; raise StartRefused if it is not usable."""
         secure, rest = split_scheme(address)
         if secure and self._tls is None:
             raise StartRefused(reason=f"cannot listen on {address}: TLS is not set up")
@@ -276,7 +277,7 @@ class _Listener:
     async def add(
         self, address: str, place: tuple[str, int], places: Sequence[tuple[str, int]]
     ) -> None:
-        """Listen at one of ``places``, that of ``address``; raise StartRefused if it is not had."""
+        """Listen on ``address``, one of all ``places``; raise StartRefused if it cannot be bound."""
         secure, _ = split_scheme(address)
         context = self._tls.listening if secure and self._tls is not None else None
         try:
@@ -304,13 +305,13 @@ class _Listener:
         task = self._loop.create_task(self._serve(stream))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        # One that is cancelled before its first step never had the stream.
+        # A task that is cancelled before it starts cannot close the stream itself.
         task.add_done_callback(lambda ended: stream.close() if ended.cancelled() else None)
 
     async def _serve(self, stream: TcpStream) -> None:
         try:
             await self._accept(stream)
-        except Exception as error:  # the boundary: one stream must not end the listener
+        except Exception as error:  # one stream's failure must not stop the listener
             self._loop.call_exception_handler(
                 {"message": f"serving {stream.peer_address()} failed", "exception": error}
             )

@@ -1,4 +1,4 @@
-"""Tells systemd how this service is, as sd_notify(3) says; where nobody asks, nobody is told."""
+"""Status notifications to systemd, using the protocol of sd_notify(3)."""
 
 from __future__ import annotations
 
@@ -12,28 +12,29 @@ log = logging.getLogger(__name__)
 
 
 class ServiceManager:
-    """Whoever started this process, if ``$NOTIFY_SOCKET`` says that it wants to hear of it."""
+    """Sends notifications to the service manager at ``$NOTIFY_SOCKET``, if that variable is set."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         address = environ.get("NOTIFY_SOCKET", "")
-        # "@" stands for the NUL with which Linux marks a name that is in no file system.
+        # A leading "@" stands for the NUL byte of Linux's abstract socket namespace.
         self._address = "\0" + address[1:] if address.startswith("@") else address
         self._is_unreachable = False
         limit_us = environ.get("WATCHDOG_USEC", "")
         is_meant = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
         self.watchdog_s = int(limit_us) / 1e6 if limit_us.isdigit() and is_meant else math.inf
-        """Silence after which the service counts as hung; infinite if nobody looks."""
+        """The silence after which systemd treats the service as hung; infinite without a watchdog.
+        """
 
     @property
     def listens(self) -> bool:
-        """Tell whether there is anybody to tell."""
+        """Whether the service manager expects notifications."""
         return bool(self._address)
 
     def tell(self, **state: object) -> None:
-        """Send assignments such as ``READY=1``, without waiting.
+        """Send state assignments such as ``READY=1`` to the service manager, without blocking.
 
-        What can not be delivered is lost, and said once in the log: a service goes on without its
-        manager. So send again what has to arrive.
+        An undeliverable notification is dropped and logged once, and the service continues. Callers
+        must therefore repeat notifications that have to arrive.
         """
         if not self._address:
             return

@@ -1,4 +1,4 @@
-"""How many files this process may have open, and how many of them are left."""
+"""The limit on this process's open file descriptors, and a check for running out of them."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import os
 import resource
 import sys
 
-RESERVE = 256  # or a quarter of all: for logs and databases, whoever connects
+RESERVE = 256  # or a quarter of the limit; kept for logs and databases
 
 
 def allow_more() -> None:
-    """Raise this process's own limit to what the system grants it, as programs in Go do.
+    """Raise the soft limit on open files to the hard limit, as Go programs do.
 
-    Connections and databases take open files, and running out of them stops a replica.
+    Connections and databases need file descriptors, and running out of them stops a replica.
     """
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     if most != resource.RLIM_INFINITY:
@@ -20,13 +20,13 @@ def allow_more() -> None:
 
 
 def allowed() -> int:
-    """Return how many files this process may have open."""
+    """Return the number of file descriptors that this process may have open."""
     now, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if now == resource.RLIM_INFINITY else now
 
 
 def are_scarce() -> bool:
-    """Tell whether those that are left should be kept for the replica."""
+    """Return whether so few file descriptors are left that they should be kept for the replica."""
     try:
         lowest_free = os.open("/", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:

@@ -1,4 +1,4 @@
-"""Threads on the real machine, one a worker, with cheap delivery of results to the event loop."""
+"""The real threads behind the ``Worker`` seam, with cheap delivery of results to the event loop."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 _Job = tuple["asyncio.Future[Any]", Callable[[], Any]]
 
 MAX_QUEUED_JOBS = 10_000
-"""Jobs one worker holds at most; callers bound themselves far below, this catches a mistake."""
+"""The limit of a worker's queue. Callers stay far below it; it only catches bugs."""
 
 STACK_BYTES = 16 << 20
 """Address space for a thread's stack; ``sqlite.nesting`` keeps SQLite's recursion within it."""
@@ -35,11 +35,11 @@ def _start(thread: threading.Thread) -> None:
 
 
 class _Outbox:
-    """Things worker threads want done on the event loop, delivered with one wakeup a burst.
+    """A queue of callbacks from worker threads to the event loop, with one wakeup per burst.
 
-    Waking the loop costs a system call, so it is skipped while an earlier wakeup is still on its
-    way. ``_drain`` clears the flag before it empties the queue: a thread that appends and then
-    still sees the flag set is therefore certain that the pending drain finds its item.
+    Waking the loop costs a system call, so it is skipped while an earlier wakeup is pending.
+    ``_drain`` clears the flag before it empties the queue. A thread that appends and then still
+    sees the flag set can therefore rely on the pending drain to find its item.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -48,9 +48,9 @@ class _Outbox:
         self._waking = False
 
     def post(self, callback: Callable[..., None], *args: Any) -> None:
-        """(any thread) Call ``callback(*args)`` on the event loop, in the order of posting.
+        """Schedule ``callback(*args)`` on the event loop, in the order of posting. Thread-safe.
 
-        Does nothing once the loop is closed: nobody is left to wait for a result.
+        Does nothing once the loop is closed.
         """
         self._items.append((callback, args))
         if self._waking:
@@ -65,12 +65,13 @@ class _Outbox:
     def _drain(self) -> None:
         self._waking = False
         items = self._items
-        # Only what is here now: a thread posting without pause must not starve the loop.
+        # Run only the items queued so far, so that a thread that posts constantly cannot starve the
+        # loop.
         for _ in range(len(items)):
             callback, args = items.popleft()
             try:
                 callback(*args)
-            except Exception as error:  # one bad callback must not swallow the results behind it
+            except Exception as error:  # one failing callback must not lose the results behind it
                 self._loop.call_exception_handler(
                     {"message": "a worker's callback failed", "exception": error}
                 )
@@ -80,21 +81,21 @@ class _Outbox:
 
 
 class ThreadWorker:
-    """One thread that runs jobs in order, as ``seams.Worker``; the first one starts it."""
+    """A ``seams.Worker`` with one thread that runs jobs in order. The first job starts the thread."""
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop, outbox: _Outbox) -> None:
         self._loop = loop
         self._outbox = outbox
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._closed = False
-        self._unsettled = 0  # jobs whose future the loop has not settled: its own count
+        self._unsettled = 0  # jobs whose future is not done; only the event loop changes it
         self._name = name
         self._thread: threading.Thread | None = None
 
     def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """(event loop) Queue ``job``; the future settles on the loop with its result or error.
+        """Queue ``job`` from the event loop, and return a future for its result or exception.
 
-        Raises ServerStopped after ``close`` and TooManyRequests when ``MAX_QUEUED_JOBS`` wait.
+        Raises ServerStopped after ``close``, and TooManyRequests if ``MAX_QUEUED_JOBS`` are queued.
         Abandoning or cancelling the future does not stop the job.
         """
         if self._closed:
@@ -110,10 +111,7 @@ class ThreadWorker:
         return future
 
     def run_short(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """(event loop) Run ``job`` at once if the thread has nothing to do, else queue it.
-
-        Raises as ``run`` does.
-        """
+        """Run ``job`` on the event loop if the worker is idle, otherwise queue it as ``run`` does."""
         if self._unsettled or self._closed:
             return self.run(job)
         future: asyncio.Future[T] = self._loop.create_future()
@@ -133,7 +131,7 @@ class ThreadWorker:
 
     @property
     def has_ended(self) -> bool:
-        """Whether it is closed and its thread, if it had one, is gone."""
+        """Whether the worker is closed and its thread, if it was started, has exited."""
         return self._closed and self.join(0.0)
 
     def join(self, timeout_s: float | None = None) -> bool:
@@ -152,7 +150,7 @@ class ThreadWorker:
                     result = job()
                 finally:
                     time_slices.release_slice()
-            except BaseException as error:  # the waiting coroutine must learn of it
+            except BaseException as error:  # the waiting coroutine must receive it
                 self._outbox.post(self._failed, future, error)
             else:
                 self._outbox.post(self._ended, future, result)
@@ -171,7 +169,7 @@ class ThreadWorker:
 
 
 class ThreadWorkers:
-    """Makes threads, as ``seams.Workers``; create it inside the running event loop."""
+    """Creates and tracks thread workers, as a ``seams.WorkerFactory``. Create it on the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -179,35 +177,37 @@ class ThreadWorkers:
         self._made: list[ThreadWorker] = []
 
     def serial(self, name: str) -> ThreadWorker:
-        """Return a worker whose thread, once there is work for it, is called ``name``."""
+        """Return a new worker. Its thread is called ``name``, and starts with the first job."""
         worker = ThreadWorker(name, self._loop, self._outbox)
         self._made = [made for made in self._made if not made.has_ended]
         self._made.append(worker)
         return worker
 
     def notify(self, callback: Callable[[], None]) -> None:
-        """From inside a running job: call ``callback`` on the event loop soon.
+        """Schedule ``callback`` on the event loop. Call this from inside a running job.
 
-        Ordering: before the futures of jobs that finish later than this call.
+        The callback runs before the futures of jobs that finish later are completed.
         """
         self._outbox.post(callback)
 
     def close(self) -> None:
-        """Close every worker made here."""
+        """Close every worker that this factory has created."""
         for worker in self._made:
             worker.close()
 
     def join(self, timeout_s: float) -> bool:
-        """Block until all threads have ended, at most ``timeout_s`` each; return whether they did.
+        """Block until all threads have exited, up to ``timeout_s`` each; return whether they did.
 
-        Call ``close`` first. Futures of jobs that end meanwhile settle only if the loop runs on.
+        Call ``close`` first. The futures of jobs that finish meanwhile complete only if the event
+        loop runs again.
         """
         return all(worker.join(timeout_s) for worker in self._made)
 
     async def ended(self, timeout_s: float) -> bool:
-        """Wait until all threads have ended; return whether they did in time. Call ``close`` first.
+        """Wait until all threads have exited; return False on timeout. Call ``close`` first.
 
-        It needs no other thread: while Python exits there can be no new ones.
+        This polls instead of joining in another thread, because Python cannot start threads while
+        it exits.
         """
         until_s = self._loop.time() + timeout_s
         while not self.join(0.0):
@@ -221,7 +221,7 @@ def _settle_error(future: asyncio.Future[Any], error: BaseException) -> None:
     if future.done():
         return
     if isinstance(error, StopIteration):
-        # A future cannot carry it: awaiting it would look like the end of the coroutine.
+        # A future cannot carry StopIteration: awaiting it would look like the end of the coroutine.
         stopped = RuntimeError("a job raised StopIteration")
         stopped.__cause__ = error
         error = stopped

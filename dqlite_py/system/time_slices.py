@@ -1,11 +1,12 @@
 """Time slices for the threads that run users' SQL.
 
-Every database has threads of its own, so the operating system would give a user with many
-statements most of the CPU, and all of these threads would compete with the event loop for the GIL.
+Every database has its own threads, so the operating system would give most of the CPU to a user
+with many statements, and all of these threads would compete with the event loop for the GIL.
 Instead, such a thread calls ``wait_for_slice`` whenever SQLite reports progress, and sleeps there
-until it is its tenant's turn. The scheduler belongs to the process, as the GIL does.
-While tenants are throttled (``loop/throttle``), each slice puts its tenant in debt, and a tenant
-in debt waits. So the pauses fall on the tenants that use the CPU.
+until its tenant is scheduled. Like the GIL, the scheduler is global to the process.
+
+While tenants are throttled (``loop/throttle``), each slice adds a pause to its tenant's debt, and a
+tenant in debt waits. The pauses therefore fall on the tenants that use the CPU.
 """
 
 from __future__ import annotations
@@ -20,9 +21,10 @@ from typing import Final
 from dqlite_py.loop.throttle import THROTTLE
 
 SLICE_S: Final = 0.004
-"""A job that has had one full slice is long, and competes for the few places of long jobs."""
+"""A job that has used one full slice counts as long, and competes for the few slots of long jobs.
+"""
 LEASE_S: Final = 0.05
-"""A job that does not report for so long waits for a disk or a client, and loses its place."""
+"""A job that reports no progress for this long is waiting for I/O, and loses its slot."""
 MAX_SHORT_JOBS: Final = 4
 _MAX_LONG_JOBS: Final = 4  # on any machine: each of them needs the GIL for every row
 _MAX_POLL_S: Final = 0.5
@@ -32,35 +34,35 @@ _MAX_DEBT_S: Final = 3.0
 
 
 class Job:
-    """One thread's current job, as the scheduler sees it."""
+    """The scheduler's record of the job that one thread is running."""
 
     __slots__ = ("cpu_s", "is_cancelled", "is_long", "prepaid_s", "since_s", "tenant", "wakeup")
 
     def __init__(self, tenant: str) -> None:
         self.tenant = tenant
-        self.is_cancelled: Callable[[], bool] = bool  # if so, it ends without waiting for a slice
-        self.cpu_s: float | None = None  # of its thread at the start of a throttled slice
-        self.prepaid_s = 0.0  # the pause that its tenant was charged for that slice in advance
+        self.is_cancelled: Callable[[], bool] = bool  # a cancelled job stops waiting for a slice
+        self.cpu_s: float | None = None  # the thread's CPU time, if the slice is throttled
+        self.prepaid_s = 0.0  # charged to the tenant in advance for this slice
         self.is_long = False
-        self.since_s: float | None = None  # the start of its slice; None while it has none
+        self.since_s: float | None = None  # None while the job has no slice
         self.wakeup: threading.Lock | None = None  # locked while its thread sleeps
 
 
 class RoundRobin:
-    """Assigns a few places to jobs: tenants take turns, and so do the jobs of each tenant.
+    """Assigns a few slots to jobs, round-robin across tenants and across each tenant's jobs.
 
-    It has no clock and no threads. The methods return the jobs that have just been given a place.
+    It has no clock and no threads. Its methods return the jobs that have just received a slot.
     """
 
     def __init__(self, places: int) -> None:
         self._places = places
-        self.running: dict[Job, float] = {}  # with the start of each slice, the oldest first
+        self.running: dict[Job, float] = {}  # with the start of each slice, oldest first
         self.waiting = 0
         self._debts: dict[str, float] = {}  # when each tenant's pauses end; dropped once past
-        self._queues: dict[str, deque[Job]] = {}  # by tenant, in the order of their turns
+        self._queues: dict[str, deque[Job]] = {}  # by tenant, in round-robin order
 
     def add(self, job: Job, now_s: float) -> list[Job]:
-        """Queue a job. If it has a place, it gives that up first."""
+        """Queue a job for its next slice, releasing its current slot first if it has one."""
         self.running.pop(job, None)
         job.since_s = None
         self._queues.setdefault(job.tenant, deque()).append(job)
@@ -68,12 +70,12 @@ class RoundRobin:
         return self.assign(now_s)
 
     def remove(self, job: Job, now_s: float) -> list[Job]:
-        """Free the place of a job that does not wait, unless it has lost it already."""
+        """Release the slot of a running job, if it still has one, and assign it to a waiting job."""
         self.running.pop(job, None)
         return self.assign(now_s) if self.waiting else []
 
     def withdraw(self, job: Job) -> None:
-        """Take a waiting job out of its queue."""
+        """Remove a waiting job from its queue."""
         queue = self._queues[job.tenant]
         queue.remove(job)
         self.waiting -= 1
@@ -81,7 +83,7 @@ class RoundRobin:
             del self._queues[job.tenant]
 
     def assign(self, now_s: float) -> list[Job]:
-        """Fill the places that are free, or whose lease has expired."""
+        """Assign waiting jobs to the slots that are free or whose lease has expired."""
         running, queues, started = self.running, self._queues, []
         while queues:
             if len(running) >= self._places:
@@ -107,7 +109,7 @@ class RoundRobin:
         """Set the pause that the job's tenant owes for the current slice."""
         debts = self._debts = {name: end_s for name, end_s in self._debts.items() if end_s > now_s}
         end_s = debts.setdefault(job.tenant, now_s) - job.prepaid_s
-        job.prepaid_s = THROTTLE.pause_s(cpu_s) * len(debts)  # all debtors have one share together
+        job.prepaid_s = THROTTLE.pause_s(cpu_s) * len(debts)  # all debtors split one share
         debts[job.tenant] = min(end_s + job.prepaid_s, now_s + _MAX_DEBT_S)
 
     def _next_solvent(self, now_s: float) -> str | None:
@@ -116,9 +118,9 @@ class RoundRobin:
 
 
 class Scheduler:
-    """Lets threads sleep until their jobs have a place. Thread-safe.
+    """Blocks threads until their jobs get a slot to run in. Thread-safe.
 
-    New jobs have places of their own, so a short statement never waits for a long one.
+    New jobs have separate slots, so a short statement never waits for a long one.
     """
 
     def __init__(self, long_places: int, short_places: int = MAX_SHORT_JOBS) -> None:
@@ -127,7 +129,7 @@ class Scheduler:
         self._long = RoundRobin(long_places)
 
     def wait(self, job: Job) -> None:
-        """Return when the job has a new slice. One that has had a slice is long from now on."""
+        """Block until the job has a new time slice. A job that needs a second slice counts as long."""
         with self._lock:
             now_s = monotonic()
             self._charge(job, now_s)
@@ -146,7 +148,8 @@ class Scheduler:
             job.cpu_s = thread_time()
 
     def _sleep_in_queue(self, job: Job, places: RoundRobin, wakeup: threading.Lock) -> None:
-        # The sleepers check for expired leases and paid debts: together, about once per lease.
+        # The sleeping threads check for expired leases and paid debts, together about once per
+        # lease.
         while not wakeup.acquire(timeout=min(LEASE_S * max(1, places.waiting), _MAX_POLL_S)):
             is_cancelled = job.is_cancelled()
             with self._lock:
@@ -157,14 +160,14 @@ class Scheduler:
                     return
 
     def _charge(self, job: Job, now_s: float) -> None:
-        """Replace the advance by the pause for the CPU time that the job's slice has used."""
+        """Replace the prepaid pause with the pause for the CPU time that the slice actually used."""
         if job.cpu_s is not None:
             places = self._long if job.is_long else self._short
             places.charge(job, thread_time() - job.cpu_s, now_s)
         job.cpu_s, job.prepaid_s = None, 0.0
 
     def release(self, job: Job) -> None:
-        """Free the job's place."""
+        """Release the job's slot, and wake the next waiting job."""
         with self._lock:
             now_s = monotonic()
             self._charge(job, now_s)
@@ -192,15 +195,17 @@ _THREAD: Final = _ThreadState()
 
 
 def enroll_thread() -> None:
-    """Let ``wait_for_slice`` suspend this thread, which calls ``release_slice`` after each job."""
+    """Allow ``wait_for_slice`` to suspend this thread, which must call ``release_slice`` after each
+    job.
+    """
     _THREAD.may_sleep = True
 
 
 def wait_for_slice(tenant: str, is_cancelled: Callable[[], bool] | None = None) -> None:
-    """Return at once while this thread's slice lasts; otherwise sleep until it has the next one.
+    """Return immediately while this thread's time slice lasts; otherwise sleep until its next one.
 
-    The sleep ends early once ``is_cancelled``, or the one last given for this job, returns True.
-    Does nothing on a thread that is not enrolled, such as that of the event loop.
+    The sleep ends early when ``is_cancelled`` returns True; the function last passed for this job
+    is the default. Does nothing on a thread that is not enrolled, such as the event loop's.
     """
     job = _THREAD.job
     if job is None:
@@ -215,7 +220,7 @@ def wait_for_slice(tenant: str, is_cancelled: Callable[[], bool] | None = None) 
 
 
 def renew_slice() -> None:
-    """Like ``wait_for_slice`` for the tenant of this thread's job, if it has one."""
+    """Call ``wait_for_slice`` for the tenant of this thread's current job, if there is one."""
     if _THREAD.job is not None:
         wait_for_slice(_THREAD.job.tenant)
 

@@ -1,1 +1,1 @@
-"""TLS from files: contexts that follow their files, refusals as one line, self-signed pairs."""
+"""TLS support: contexts that reload their files, certificate parsing, expiry and self-signed pairs."""

@@ -1,4 +1,4 @@
-"""Who vouches for a server's certificate, and what a server shows to those who ask."""
+"""CA bundles and TLS probes: find the CA of a certificate, and test whether a peer accepts one."""
 
 from __future__ import annotations
 
@@ -14,20 +14,21 @@ PROBE_TIMEOUT_S = 5.0
 AUTHORITY_PATH = "/cacerts"
 AUTHORITY_MAX_BYTES = 1 << 20
 PROBE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
-"""How HTTP/2 begins (RFC 9113 section 3.4), which every server of gRPC answers."""
-_FLIGHTS_MAX = 10  # more than any handshake has
+"""The HTTP/2 preface and SETTINGS frame (RFC 9113 section 3.4), to which any gRPC server responds.
+"""
+_FLIGHTS_MAX = 10  # more round trips than any handshake needs
 
 
 class NotTrusted(Exception):
-    """A server does not prove that it is who was dialled; the text says why, in one line."""
+    """The TLS handshake with a server failed or its CA is unknown; the one-line message says why."""
 
 
 def find_authority(files: TlsFiles) -> bytes:
-    """Return the PEM bundle that the certificate of ``files`` is verified with.
+    """Return the PEM bundle with which clients can verify the certificate of ``files``.
 
-    It is the authorities' file if that vouches for the certificate, otherwise the certificate's
-    own if it signed itself, otherwise empty: those who connect must know it from elsewhere. A key
-    in the same file is left out. Raises ValueError naming the file that does not do.
+    That is the CA file if it verifies the certificate, or else the certificate itself if it is
+    self-signed. Otherwise the result is empty, and clients must get the CA elsewhere. A private key
+    in the same file is omitted. Raises ValueError naming an unusable file.
     """
     for path in (files.authorities, files.certificate):
         if path and _vouches(bundle := _bundle(path), files):
@@ -36,10 +37,10 @@ def find_authority(files: TlsFiles) -> bytes:
 
 
 def read_pem(files: TlsFiles) -> tuple[bytes | None, bytes | None, bytes | None]:
-    """Return authorities, key and certificate for libraries that read no files as people save them.
+    """Return the CA bundle, key and certificate as clean PEM, for libraries with strict parsers.
 
-    The order is that of ``grpc.ssl_channel_credentials``, and what was not given is None. Raises
-    StartRefused with a line that names the file and what is wrong.
+    The order matches ``grpc.ssl_channel_credentials``, and a file that was not given yields None.
+    Raises StartRefused with a line that names the file and the problem.
     """
     certificate = key = None
     try:
@@ -53,10 +54,10 @@ def read_pem(files: TlsFiles) -> tuple[bytes | None, bytes | None, bytes | None]
 
 
 def _bundle(path: str) -> bytes:
-    """Return the certificates in a file as PEM that everybody reads; raise ValueError if none.
+    """Return the certificates in a file as standard PEM; raise ValueError if there are none.
 
-    Joiners compare its hash with that in their token, so a file that OpenSSL reads as it is, and
-    that has nothing else in it, is left so.
+    Joining servers compare the bundle's hash with the one in their token. A file that OpenSSL can
+    read and that contains nothing else is therefore returned unchanged.
     """
     found, content = pem.bare(pem.certificates(path)), pem.read(path)
     clean = pem.joined(found)
@@ -66,7 +67,7 @@ def _bundle(path: str) -> bytes:
 
 
 def _count(bundle: bytes) -> int:
-    """Return how many certificates OpenSSL finds."""
+    """Return the number of certificates that OpenSSL finds in ``bundle``."""
     scratch = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         scratch.load_verify_locations(cadata=bundle.decode("ascii"))
@@ -86,14 +87,15 @@ def _vouches(bundle: bytes, files: TlsFiles) -> bool:
 
 
 def unfit_for(host: str, files: TlsFiles) -> str:
-    """Return why nobody who dials ``host`` accepts the certificate of ``files``; "" if some may.
+    """Return why no client of ``host`` could accept the certificate of ``files``, or "" if one
+    could.
 
-    Its names, its time and its purpose are looked at, not who signed it. Raises StartRefused naming
-    the file that does not do.
+    This checks the names, validity period and key usage, but not the issuer. Raises StartRefused
+    naming an unusable file.
     """
     dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     dialling.hostname_checks_common_name = False
-    dialling.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # it vouches for itself
+    dialling.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust the certificate itself
     certificate = read_pem(files)[2]
     assert certificate is not None, "there is nothing to look at"
     dialling.load_verify_locations(cadata=certificate.decode("ascii"))
@@ -101,7 +103,7 @@ def unfit_for(host: str, files: TlsFiles) -> str:
 
 
 def _objection(files: TlsFiles, dialling: ssl.SSLContext, host: str | None = None) -> str:
-    """Return why a client does not accept the certificate, "" if it does: it does the talking."""
+    """Run an in-memory handshake; return why the client rejects the certificate, or "" on success."""
     listening = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     load_pair(listening, files.certificate, files.key)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -121,9 +123,9 @@ def _objection(files: TlsFiles, dialling: ssl.SSLContext, host: str | None = Non
 
 
 def context_trusting(bundle: str, shown: TlsFiles) -> ssl.SSLContext:
-    """Return a context for gRPC that trusts ``bundle`` (PEM) and shows the pair of ``shown``.
+    """Return a gRPC client context that trusts the PEM ``bundle`` and presents ``client_files``.
 
-    Raises StartRefused for the pair, ssl.SSLError for the bundle.
+    Raises StartRefused for an unusable key pair, and ssl.SSLError for an invalid bundle.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.hostname_checks_common_name = False
@@ -139,9 +141,9 @@ def context_trusting(bundle: str, shown: TlsFiles) -> ssl.SSLContext:
 
 
 def handshake(host: str, port: int, context: ssl.SSLContext) -> ssl.SSLSocket:
-    """Connect and speak TLS; return the connection, which the caller closes. Blocks.
+    """Connect, complete the TLS handshake and return the socket, which the caller closes. Blocks.
 
-    Raises NotTrusted when TLS does not come to stand, other OSErrors when nobody answers.
+    Raises UntrustedServer if the handshake fails, and OSError if the server is unreachable.
     """
     raw = socket.create_connection((host, port), PROBE_TIMEOUT_S)
     try:
@@ -155,11 +157,14 @@ def handshake(host: str, port: int, context: ssl.SSLContext) -> ssl.SSLSocket:
 
 
 def refused_by(server: ssl.SSLSocket, host: str) -> str:
-    """Return why a server refuses the certificate that it was shown, or not shown; else "". Blocks.
+    """Return why a server rejects this client's certificate, or its absence; "" if it does not.
 
-    Since TLS 1.3 a server looks at it when the client's handshake is over already, and says so only
-    where an answer would stand. So this asks for something. One that has revoked it hangs up (etcd
-    does too). Other failures are not looked into.
+    Blocks.
+
+    In TLS 1.3, the server checks the certificate after the client has finished its handshake, so
+    the alert arrives in place of the first response. This function therefore sends an HTTP/2
+    preface and reads. A server that has revoked the certificate just disconnects, as etcd does.
+    Other network errors yield "".
     """
     server.settimeout(PROBE_TIMEOUT_S)
     try:
@@ -173,10 +178,13 @@ def refused_by(server: ssl.SSLSocket, host: str) -> str:
 
 
 def refused_silently(server: ssl.SSLSocket) -> str:
-    """Do as `refused_by` where HTTP is not spoken: hang up, and hear the answer. Blocks."""
+    """Return why a non-HTTP server rejects this client's certificate, or "" if it does not. Blocks.
+
+    The function half-closes the connection, and reads the TLS alert if there is one.
+    """
     server.settimeout(PROBE_TIMEOUT_S)
     try:
-        # Not SSLSocket's own, which would hear nothing more.
+        # SSLSocket.shutdown would drop the TLS state, and the alert could not be read.
         socket.socket.shutdown(server, socket.SHUT_WR)
         server.recv(1)
     except ssl.SSLError as error:
@@ -187,11 +195,13 @@ def refused_silently(server: ssl.SSLSocket) -> str:
 
 
 def fetch_authority(host: str, port: int, shown: TlsFiles) -> bytes:
-    """Return what a server says its authority is; nothing vouches for it yet. Blocks.
+    """Download a server's CA bundle without verifying the server; the caller must verify it.
 
-    Raises NotTrusted when the server has nothing to say, OSError when it does not answer.
+    Blocks.
+
+    Raises UntrustedServer if the server provides no bundle, and OSError if it is unreachable.
     """
-    import http.client  # which a member needs only while it joins
+    import http.client  # a member needs it only while joining
 
     pair = TlsFiles(shown.certificate, shown.key)
     context = client_context(pair, verify_server=False, alpn=["http/1.1"])
@@ -212,6 +222,6 @@ def fetch_authority(host: str, port: int, shown: TlsFiles) -> bytes:
 
 
 def system_authorities() -> bytes:
-    """Return the authorities that this machine trusts, as PEM."""
+    """Return the CA certificates that this machine trusts, as PEM."""
     found: Sequence[bytes] = ssl.create_default_context().get_ca_certs(binary_form=True)
     return "".join(map(ssl.DER_cert_to_PEM_cert, found)).encode()

@@ -1,7 +1,7 @@
-"""TLS contexts made of files that may be renewed while the server runs.
+"""TLS contexts that reload their files when certificates are renewed while the server runs.
 
-And whom they let in: whose certificates are accepted, which were taken back, how many handshakes
-may be under way, and what is said of those that fail.
+The module also controls admission: allowed subjects, revoked certificates, the limit on concurrent
+handshakes, and the logging of failed handshakes.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from dqlite_py.system.tls import der, pem
 from dqlite_py.system.tls.established import Anchor, EstablishedConnections, anchors_in
 from dqlite_py.system.tls.pem import stamp
 
-# --- failed handshakes, as lines that an operator can act on --------------------------------------
+# --- describing and logging failed handshakes -----------------------------------------------------
 log = logging.getLogger(__name__)
 
 LINE_INTERVAL_S = 1.0
 HANDSHAKES_MAX = 256
-GIVES_WAY_S = 1.0  # a handshake that takes longer makes room for others when there is none
+GIVES_WAY_S = 1.0  # at the limit, older handshakes stop counting against it
 
-# OpenSSL's reasons for what goes wrong in practice.
+# Descriptions of the OpenSSL error reasons that occur in practice.
 _REASONS = {
     "HTTP_REQUEST": "the other side spoke HTTP without TLS",
     "WRONG_VERSION_NUMBER": "the other side did not speak TLS",
@@ -50,7 +50,7 @@ _REASONS = {
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the other side asks for a client certificate",
 }
 
-# So fails a handshake with a port that serves without TLS.
+# The reasons with which a handshake fails if the other side does not use TLS.
 IN_THE_CLEAR = ("HTTP_REQUEST", "WRONG_VERSION_NUMBER", "UNEXPECTED_EOF_WHILE_READING")
 
 _MISMATCHES = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRESS_MISMATCH
@@ -62,9 +62,9 @@ REVOKED = "the certificate is not accepted: certificate revoked"
 
 
 class NotAllowedOwner(ssl.SSLError):
-    """The authority vouches for the certificate, but its owner is not to be let in."""
+    """The certificate has a trusted issuer, but its subject is not on the allowlist."""
 
-    reason = ""  # which OpenSSL's errors have
+    reason = ""  # OpenSSL's errors have this attribute
 
     def __init__(self) -> None:
         super().__init__(1, NOT_ALLOWED)
@@ -80,7 +80,7 @@ class Revoked(ssl.SSLError):
 
 
 def why(error: ssl.SSLError) -> str:
-    """Return one line that says what OpenSSL found."""
+    """Return a one-line description of a TLS error that an operator can act on."""
     if isinstance(error, ssl.SSLCertVerificationError):
         hint = _NAMES_COUNT if error.verify_code in _MISMATCHES else ""
         return f"the certificate is not accepted: {error.verify_message}{hint}"
@@ -93,13 +93,15 @@ def why(error: ssl.SSLError) -> str:
 
 
 class Refusals:
-    """What goes wrong at one port: counts it and logs at most one line a second.
+    """Limits the concurrent TLS handshakes of one port, and counts and logs the failed ones.
+
+    It logs at most one line per second.
 
     Args:
-        port: what the port is for, as in ``client`` or ``peer``.
-        counted: called for each failure, for a metric.
-        now_s: monotonic seconds.
-        handshakes_max: handshakes not older than GIVES_WAY_S; one more is refused.
+        port: the purpose of the port, such as ``client`` or ``peer``.
+        counted: called for each failure, to update a metric.
+        now_s: returns monotonic seconds.
+        handshakes_max: the limit on handshakes younger than SLOW_HANDSHAKE_S.
     """
 
     def __init__(
@@ -115,18 +117,18 @@ class Refusals:
         self._handshakes_max = handshakes_max
         self._next_line_s = float("-inf")
         self._untold = 0
-        # When each began. Whoever hangs up or takes too long is dropped by the event loop, silently
-        # and in a cycle that the collector may not look at for hours.
+        # Start times. The event loop drops a handshake silently if the client disconnects or times
+        # out, and leaves it in a reference cycle that may not be collected for hours.
         self._under_way: WeakKeyDictionary[ssl.SSLObject, float] = WeakKeyDictionary()
         self.total = 0
 
     def admits(self, handshake: ssl.SSLObject) -> bool:
-        """Tell whether a handshake may go on; one too many may not, and is noted.
+        """Return whether a handshake may proceed. One beyond the limit is recorded as a failure.
 
-        The client port counts connections before their handshakes; the peer port has this bound
-        alone, and here it is one of work besides. Slow ones are not counted
-        when they are too many, so that silent strangers shut nobody out; the event loop's time
-        limit ends them. Until then each has an open file, of which the replica must find some left.
+        This is the peer port's only limit; on the client port, which also counts connections, it
+        limits CPU use. At the limit, slow handshakes stop counting, so that silent connections
+        cannot lock out others; the event loop's timeout ends them. Each holds a file descriptor
+        until then, so handshakes are also rejected when descriptors run low.
         """
         under_way = self._under_way
         if handshake in under_way:
@@ -140,7 +142,7 @@ class Refusals:
         return True
 
     def over(self, handshake: ssl.SSLObject) -> None:
-        """It has succeeded or failed."""
+        """Stop counting a handshake that has succeeded or failed."""
         self._under_way.pop(handshake, None)
 
     def _make_room(self) -> None:
@@ -150,7 +152,10 @@ class Refusals:
                 self.over(handshake)
 
     def note(self, reason: str) -> None:
-        """Take one failure; never raises."""
+        """Count a failed handshake, and log it unless a line was logged in the last second.
+
+        Never raises.
+        """
         self.total += 1
         if self._counted is not None:
             self._counted()
@@ -166,15 +171,17 @@ class Refusals:
         log.warning("TLS handshake refused", extra=fields)
 
 
-# --- whose certificates are accepted, of all that the authority vouches for -----------------------
+# --- restricting which certificates of a trusted CA are accepted ----------------------------------
 @dataclass(frozen=True, slots=True)
 class Allowed:
-    """Names of which a certificate must have one; without any every certificate does.
+    """The names of which a peer's certificate must have one.
 
-    ``common_names`` are compared with the subject's common name, ``hosts`` with the alternative
-    names as a client would that dials that host (etcd's --peer-cert-allowed-cn and
-    --*-cert-allowed-hostname). A certificate whose subject has the organizational unit
-    ``refused_unit`` is refused whatever its names are.
+    An empty list allows every certificate.
+
+    ``common_names`` are compared with the subject's common name. ``hosts`` are matched against the
+    subject alternative names, as in host name verification. They implement etcd's
+    --peer-cert-allowed-cn and --*-cert-allowed-hostname. A certificate with the organizational unit
+    ``refused_unit`` is rejected whatever its names are.
     """
 
     common_names: tuple[str, ...] = ()
@@ -185,21 +192,21 @@ class Allowed:
         return bool(self.common_names or self.hosts or self.refused_unit)
 
     def admits(self, certificate: Mapping[str, Any]) -> bool:
-        """Tell whether the owner of ``certificate``, as ``getpeercert`` has it, is one of them."""
+        """Return whether a certificate, in the format of ``getpeercert``, is on the allowlist."""
         subject = [attribute for part in certificate.get("subject", ()) for attribute in part]
         if self.refused_unit and ("organizationalUnitName", self.refused_unit) in subject:
             return False
         if not self.common_names and not self.hosts:
             return True
         names = [value for key, value in subject if key == "commonName"]
-        if names and names[-1] in self.common_names:  # of several the last counts, as for etcd
+        if names and names[-1] in self.common_names:  # the last one counts, as in etcd
             return True
         alternatives = certificate.get("subjectAltName", ())
         return any(_names(kind, name, host) for kind, name in alternatives for host in self.hosts)
 
 
 def _names(kind: str, name: str, host: str) -> bool:
-    """Tell whether an alternative name is ``host``'s (RFC 6125 section 6.4, read as Go does)."""
+    """Return whether a subject alternative name matches ``host`` (RFC 6125 section 6.4, as in Go)."""
     if kind == "IP Address":
         try:
             return _address(name) == _address(host)
@@ -218,7 +225,7 @@ def _names(kind: str, name: str, host: str) -> bool:
 
 
 def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    """Return an address, which may stand in brackets; one of IPv4 within IPv6 is that of IPv4."""
+    """Parse an IP address, which may be in brackets. An IPv4-mapped address becomes IPv4."""
     if text.startswith("[") and text.endswith("]"):
         text = text[1:-1]
     address = ipaddress.ip_address(text)
@@ -226,13 +233,15 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     return mapped or address
 
 
-# --- which certificates were taken back -----------------------------------------------------------
+# --- certificate revocation -----------------------------------------------------------------------
 
 _DER = 2  # _ssl.ENCODING_DER
 
 
 def read_lists(path: str) -> list[der.RevocationList]:
-    """Return the lists in a file, one at least; raise ValueError naming it and the cause."""
+    """Return the revocation lists in a file; raise ValueError naming the file if it has no valid
+    one.
+    """
     try:
         return [der.read_revocation_list(one.der) for one in pem.choose(path, pem.REVOCATION_LIST)]
     except ValueError as error:
@@ -243,11 +252,11 @@ def read_lists(path: str) -> list[der.RevocationList]:
 
 
 class Revocations:
-    """The serial numbers in a file of revocation lists, as the file is now.
+    """The revoked serial numbers in a CRL file, which is reloaded when it changes.
 
-    They alone count (etcd behaviour): a list that is past its next update goes on to shut out whom
-    it names and nobody else, and so does one of another authority. A file that can not be read any
-    more leaves in force what it held last. Raises ValueError if it can not be read at first.
+    As in etcd, only the serial numbers matter: a list that is past its next update, or that another
+    CA issued, still rejects exactly the certificates it names. If the file becomes unreadable, its
+    last content stays in force. Raises ValueError if it cannot be read initially.
     """
 
     def __init__(self, path: str) -> None:
@@ -259,7 +268,9 @@ class Revocations:
         return frozenset[int]().union(*(one.serials for one in read_lists(self._path)))
 
     def name(self, certificates: Iterable[bytes]) -> bool:
-        """Tell whether one of these certificates (DER) was revoked."""
+        """Return whether any of these DER certificates is revoked, reloading the file if it
+        changed.
+        """
         found = stamp((self._path,))
         if found != self._seen:
             self._seen = found
@@ -276,7 +287,7 @@ class Revocations:
 
 
 def shown(connection: ssl.SSLObject) -> list[bytes]:
-    """Return the certificates that the other side sent, its own first, in DER."""
+    """Return the certificates that the other side sent, in DER, with the leaf first."""
     if sys.version_info >= (3, 13):
         return connection.get_unverified_chain()
     inner: Any = connection
@@ -288,12 +299,12 @@ def shown(connection: ssl.SSLObject) -> list[bytes]:
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """Paths of files, read as ``pem`` says; an empty path is a file that was not given."""
+    """The paths of one side's TLS files, in any format that ``pem`` reads. Empty means not given."""
 
     certificate: str = ""  # this side's, followed by its intermediates
     key: str = ""  # of ``certificate``, not encrypted
-    authorities: str = ""  # whose certificates are accepted; none given: the system's
-    revoked: str = ""  # certificate revocation lists
+    authorities: str = ""  # the trusted CAs; empty means the system's
+    revoked: str = ""
 
     def paths(self) -> tuple[str, ...]:
         """Return the paths that were given."""
@@ -303,10 +314,10 @@ class TlsFiles:
 
 @dataclass(frozen=True, slots=True)
 class TlsPolicy:
-    """What is spoken, whatever the files.
+    """The allowed TLS versions and cipher suites.
 
-    ``ciphers`` are OpenSSL's names for TLS 1.2, empty for OpenSSL's own choice; those of TLS 1.3
-    can not be chosen.
+    ``ciphers`` are OpenSSL's names for TLS 1.2; empty means OpenSSL's defaults. The cipher suites
+    of TLS 1.3 cannot be configured.
     """
 
     min_version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2
@@ -326,14 +337,14 @@ NOT_HTTP = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n"
     b"content-length: %d\r\n\r\n%s" % (len(_NOT_HTTP_TEXT), _NOT_HTTP_TEXT)
 )
-"""The answer to HTTP without TLS; the words are those of Go's server, and so etcd's."""
+"""The response to plain HTTP on a TLS port, worded as in Go's server and therefore etcd."""
 
 DEFAULT_POLICY = TlsPolicy()
 ANYBODY = Allowed()
 
 
 class Responder(Protocol):
-    """A protocol of one request and one response that a TLS port serves in place of a handshake."""
+    """A plaintext protocol of one request and one response, served on a TLS port instead of TLS."""
 
     prefix: bytes  # every request begins with it; no TLS record does
 
@@ -342,23 +353,23 @@ class Responder(Protocol):
 
 
 class FollowingContext(ssl.SSLContext):
-    """A context whose next connection uses the files as they are when it begins.
+    """An SSLContext that reloads its files for the next connection whenever they have changed.
 
-    asyncio, uvloop and http.client ask their context for one TLS object a connection; this one
-    looks at the files first and asks a context made of what they hold now. Established connections
-    stay open unless their CA has been removed. Files that do not fit together, as in the middle of
-    a renewal, leave the earlier context in use and are logged once. etcd reads the files on each
-    handshake too.
+    asyncio, uvloop and http.client request one TLS object per connection from their context. This
+    class first checks the files, and then delegates to a context built from their current content.
+    Established connections stay open unless their CA was removed. Inconsistent files, as in the
+    middle of a renewal, are logged once and leave the previous context in use.
 
-    Two calls to ``stat`` or four a handshake are not worth a timer.
+    etcd also reads the files on each handshake. The few ``stat`` calls cost too little to justify a
+    timer.
     """
 
     def __new__(cls, protocol: int, *_: Any) -> FollowingContext:
-        """Make the shell that others take for the context; it has no certificate itself."""
+        """Create the outer context, which only delegates and has no certificate itself."""
         return super().__new__(cls, protocol)
 
     def __init__(self, protocol: int, paths: Sequence[str], build: Callable[[], _Context]) -> None:
-        """Build the first context; raises what ``build`` raises."""
+        """Build the first inner context. Exceptions from ``build`` propagate."""
         del protocol
         self._paths = tuple(paths)
         self._build = build
@@ -366,13 +377,13 @@ class FollowingContext(ssl.SSLContext):
         self._newest = build()
         self._established = self._newest.established = EstablishedConnections()
         self._established.trust(self._newest.anchors)
-        # Whoever inspects the shell (asyncio does) finds what is in force.
+        # asyncio inspects these attributes of the outer context.
         self.check_hostname = self._newest.check_hostname
         self.verify_mode = self._newest.verify_mode
 
     def newest(self) -> ssl.SSLContext:
-        """Return a context made of the files as they are now, or as they last were when whole."""
-        # Taken before the files are read: what changes meanwhile is seen the next time.
+        """Return a context for the current files, or the last good one if they are unusable."""
+        # Taken before the files are read, so that a concurrent change is noticed next time.
         found = stamp(self._paths)
         if found != self._seen:
             self._seen = found
@@ -411,13 +422,14 @@ def server_context(
     allowed: Allowed = ANYBODY,
     responder: Responder | None = None,
 ) -> FollowingContext:
-    """Return the context of a listening side.
+    """Return the reloading TLS context of a server.
 
-    With ``verify_clients`` a client must show a certificate of ``files.authorities``, one that no
-    list in ``files.revoked`` names and whose owner is ``allowed``. ``alpn`` are the protocols
-    offered, best first; a client that asks for none of them is served without. ``refusals`` is told
-    of handshakes that fail. ``responder`` serves connections that begin with its prefix; they never
-    reach the application. Raises StartRefused naming the file that does not do.
+    With ``verify_clients``, a client must present a certificate that ``files.ca_bundle`` verifies,
+    that ``files.revocation_lists`` does not name, and whose subject is ``allowed``. ``alpn`` lists
+    the offered protocols in order of preference; a client that wants none of them is served without
+    ALPN. ``monitor`` limits handshakes and records failures. ``responder`` serves connections that
+    start with its prefix, which never reach the application. Raises StartRefused naming an unusable
+    file.
     """
     revocations = _revocations(files.revoked) if verify_clients else None
 
@@ -428,7 +440,8 @@ def server_context(
         context.allowed = allowed
         context.revocations = revocations
         policy.apply(context)
-        # Nothing is resumed: a resumed session would skip the look at the client's certificate.
+        # Disable resumption, because a resumed session would skip the check of the client's
+        # certificate.
         context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
         context.num_tickets = 0
         load_pair(context, files.certificate, files.key)
@@ -450,11 +463,11 @@ def client_context(
     alpn: Sequence[str] = (),
     allowed: Allowed = ANYBODY,
 ) -> FollowingContext:
-    """Return the context of a dialling side; it shows ``files.certificate`` if there is one.
+    """Return the reloading TLS context of a client, which presents ``files.certificate`` if given.
 
-    The server's certificate must be of ``files.authorities``, the system's if none are given, and
-    name the host that was dialled, and be of somebody ``allowed``; without ``verify_server``
-    anything is accepted. Raises StartRefused naming the file that does not do.
+    The server's certificate must be verified by ``files.ca_bundle`` or else the system's CAs, match
+    the dialed host, and have an ``allowed`` subject. Without ``verify_server``, any certificate is
+    accepted. Raises StartRefused naming an unusable file.
     """
     revocations = _revocations(files.revoked) if verify_server else None
 
@@ -479,10 +492,10 @@ def client_context(
 
 
 class _TrackedObject(ssl.SSLObject):
-    """One connection's TLS, which is closed when the CA of the other side is removed."""
+    """The TLS state of a connection that is closed when the other side's CA is removed."""
 
     def register_transport(self, protocol: object, transport: asyncio.Transport) -> None:
-        """Take the connection's transport; the protocol calls this after the handshake."""
+        """Track the connection's transport. The protocol calls this after the handshake."""
         context = self.context
         assert isinstance(context, _Context)
         if context.anchors:
@@ -490,19 +503,19 @@ class _TrackedObject(ssl.SSLObject):
 
 
 class _ReportingObject(_TrackedObject):
-    """One connection's TLS; tells the port's observer, and the client, how its handshake ends."""
+    """The server-side TLS state of a connection. It reports failures to the monitor and the client."""
 
     incoming: ssl.MemoryBIO
     outgoing: ssl.MemoryBIO
-    responder: Responder | None = None  # until the first bytes show that they are not for it
-    failed = ""  # why; the error itself would keep this object alive by its traceback
+    responder: Responder | None = None  # cleared once the first bytes do not match its prefix
+    failed = ""  # not the exception, whose traceback would keep this object alive
 
     def do_handshake(self) -> None:
-        """Go on with the handshake; raises as its base does, perhaps one call late.
+        """Continue the handshake. A failure may be raised one call later than in the base class.
 
-        Event loops drop what is still to be sent when this fails. So while there is something, an
-        alert that says why, it asks for more instead, upon which they send; the client then hangs
-        up, or has its time for handshakes.
+        Event loops discard pending output when a handshake fails. While an alert is pending, this
+        therefore raises SSLWantReadError instead, which makes the loop send it. The client then
+        disconnects, or the handshake times out.
         """
         context = self.context
         refusals = context.refusals if isinstance(context, _ServingContext) else None
@@ -522,7 +535,7 @@ class _ReportingObject(_TrackedObject):
         except ssl.SSLError as error:
             self.failed = why(error)
             if refusals is not None:
-                refusals.note(self.failed)  # event loops keep such errors to themselves
+                refusals.note(self.failed)  # event loops do not report these errors
             if error.reason == "HTTP_REQUEST":
                 self.outgoing.write(NOT_HTTP)
             if self.outgoing.pending:
@@ -534,7 +547,9 @@ class _ReportingObject(_TrackedObject):
             refusals.over(self)
 
     def _is_diverted(self, responder: Responder, refusals: Refusals | None) -> bool:
-        """Tell whether the bytes so far are the responder's, and respond once they are complete."""
+        """Return whether the input so far belongs to the responder, and respond once it is
+        complete.
+        """
         received = self.incoming.read()
         if not responder.prefix.startswith(received[: len(responder.prefix)]):
             self.responder = None
@@ -551,17 +566,17 @@ class _ReportingObject(_TrackedObject):
         try:
             _require_admitted(self)
         except ssl.SSLError:
-            # OpenSSL is content, so it sends no alert; the client hears at least that it is over.
+            # OpenSSL accepted the handshake and sends no alert, so at least send close_notify.
             with suppress(ssl.SSLError):
                 self.unwrap()
             raise
 
 
 def _require_admitted(connection: ssl.SSLObject) -> None:
-    """Raise ssl.SSLError if the other side's certificate was revoked or is of nobody allowed."""
+    """Raise ssl.SSLError if the other side's certificate is revoked or not on the allowlist."""
     context = connection.context
     assert isinstance(context, _Context)
-    # Nobody has shown one where none was asked for, which then is not looked at either.
+    # If no certificate was requested, there is none to check.
     if context.allowed and not context.allowed.admits(connection.getpeercert() or {}):
         raise NotAllowedOwner
     if context.revocations is not None and context.revocations.name(shown(connection)):
@@ -569,16 +584,16 @@ def _require_admitted(connection: ssl.SSLObject) -> None:
 
 
 class _CheckingObject(_TrackedObject):
-    """One connection's TLS on the side that dialled."""
+    """The client-side TLS state of a connection, which also checks the allowlist and revocations."""
 
     def do_handshake(self) -> None:
-        """Go on with the handshake; raises as its base does, and when the server is not allowed."""
+        """Continue the handshake, and raise ssl.SSLError if the server is revoked or not allowed."""
         super().do_handshake()
         _require_admitted(self)
 
 
 class _Context(ssl.SSLContext):
-    """The context for one version of a FollowingContext's files."""
+    """The inner context for one version of a ``ReloadingTlsContext``'s files."""
 
     allowed: Allowed = ANYBODY
     revocations: Revocations | None = None
@@ -587,13 +602,13 @@ class _Context(ssl.SSLContext):
 
 
 class _DiallingContext(_Context):
-    """What a FollowingContext of a dialling side is made of."""
+    """The inner context of a client's ``ReloadingTlsContext``."""
 
     sslobject_class = _CheckingObject
 
 
 class _ServingContext(_Context):
-    """What a FollowingContext of a listening side is made of."""
+    """The inner context of a server's ``ReloadingTlsContext``."""
 
     sslobject_class = _ReportingObject
     refusals: Refusals | None = None
@@ -602,7 +617,7 @@ class _ServingContext(_Context):
     def wrap_bio(
         self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **kwargs: Any
     ) -> ssl.SSLObject:
-        """Return the TLS of one connection."""
+        """Return the TLS object of one connection, with access to its memory buffers."""
         made = super().wrap_bio(incoming, outgoing, *args, **kwargs)
         assert isinstance(made, _ReportingObject)
         made.incoming, made.outgoing, made.responder = incoming, outgoing, self.responder
@@ -610,7 +625,8 @@ class _ServingContext(_Context):
 
 
 def _following(protocol: int, files: TlsFiles, build: Callable[[], _Context]) -> FollowingContext:
-    # Revocation lists are followed apart: a damaged one must not keep a renewed pair from use.
+    # Revocation lists are reloaded separately, so that a damaged one cannot block a renewed key
+    # pair.
     paths = replace(files, revoked="").paths()
     try:
         return FollowingContext(protocol, paths, build)
@@ -628,10 +644,10 @@ def _revocations(path: str) -> Revocations | None:
 
 
 def load_pair(context: ssl.SSLContext, certificate: str, key: str) -> tuple[bytes, bytes]:
-    """Let ``context`` show a certificate; return it, its intermediates behind it, and its key.
+    """Load a certificate and its key into ``context``; return the chain and the key as clean PEM.
 
-    The intermediates may stand before it in the file. Both are PEM that any library reads. Raises
-    ValueError with a line that names the file and what is wrong.
+    The file may list intermediates before the leaf; the returned chain has the leaf first. Raises
+    ValueError with a line that names the file and the problem.
     """
     given, private = pem.bare(pem.certificates(certificate)), pem.private_key(key)
     try:
@@ -658,7 +674,7 @@ def _load_chain(
 
 
 def _load_authorities(context: _Context, path: str, purpose: ssl.Purpose) -> None:
-    # Whoever is in the file is trusted, though another authority signed it (etcd behaviour).
+    # Every certificate in the file is a trust anchor, even an intermediate one, as in etcd.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if not path:
         context.load_default_certs(purpose)

@@ -1,7 +1,4 @@
-"""When a server's certificates end, and what becomes of them while it runs for years.
-
-In the log in time, and for whoever asks.
-"""
+"""Monitoring of certificate expiry, and renewal of the certificates that a server signs itself."""
 
 from __future__ import annotations
 
@@ -21,13 +18,13 @@ log = logging.getLogger(__name__)
 
 DAY_S = 86400
 WARN_BEFORE_S = 30 * DAY_S
-SHORT_LIFE_S = 14 * DAY_S  # of certificates that only machines renew
+SHORT_LIFE_S = 14 * DAY_S  # certificates with such a short lifetime are renewed automatically
 
 SERVER, CLIENT, AUTHORITY, REVOCATIONS = "server", "client", "authority", "revocations"
 
 
 class Watched(NamedTuple):
-    """A file: the port that it serves, ``client`` or ``peer``, and what for, as above."""
+    """A TLS file to monitor. ``port`` is ``client`` or ``peer``, and ``kind`` is the file's role."""
 
     port: str
     kind: str
@@ -36,22 +33,22 @@ class Watched(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Dated:
-    """One certificate or revocation list of a server."""
+    """The validity period of one certificate or revocation list that a server uses."""
 
     port: str
-    kind: str  # SERVER shown by the port, CLIENT where this server dials
-    name: str  # the common name; of a revocation list that of its authority
+    kind: str  # SERVER if the port presents it, CLIENT if this server dials with it
+    name: str  # the common name; for a revocation list, that of its issuer
     path: str
-    begins_s: int  # Unix seconds, as the next
+    begins_s: int  # this and the next are Unix times
     ends_s: int
     names_no_host: bool = False
 
     def days_left(self, now_s: float) -> int:
-        """Return the whole days until it ends; below zero once it has."""
+        """Return the number of whole days until expiry; negative once it has passed."""
         return int((self.ends_s - now_s) // DAY_S)
 
     def trouble(self, now_s: float) -> str:
-        """Return in a few words what is wrong with it now or will be soon, "" if nothing is."""
+        """Return a short description of a current or upcoming problem, or "" if there is none."""
         if self.kind == REVOCATIONS:
             return "is past its next update" if now_s > self.ends_s else ""
         if now_s > self.ends_s:
@@ -59,7 +56,7 @@ class Dated:
         if now_s < self.begins_s:
             return "is not valid yet; is the clock of this machine right?"
         life_s = self.ends_s - self.begins_s
-        # One of a short life would otherwise never be well.
+        # A short-lived certificate would otherwise always be within the warning period.
         if self.ends_s - now_s < (WARN_BEFORE_S if life_s > SHORT_LIFE_S else life_s / 3):
             days = self.days_left(now_s)
             return f"ends in {days} days" if days > 1 else "ends within two days"
@@ -69,7 +66,7 @@ class Dated:
 
 
 class CertificateDates:
-    """What is dated in some files, as they are now. ``wall_s`` gives Unix seconds."""
+    """Tracks the validity periods in a set of TLS files. ``wall_s`` returns Unix time."""
 
     def __init__(self, files: Sequence[Watched], wall_s: Callable[[], float] = time.time) -> None:
         self.files = tuple(files)
@@ -79,9 +76,10 @@ class CertificateDates:
         self._told_s: dict[Dated, float] = {}
 
     def found(self) -> list[Dated]:
-        """Return all; of several in a file with one name that which lasts longest.
+        """Return the validity periods in all files, rereading those that changed. Never raises.
 
-        A file that can not be read now counts as it was. Never raises.
+        Of several certificates with one name in a file, the one that expires last is returned. An
+        unreadable file keeps its previous result.
         """
         for file in self.files:
             now = stamp((file.path,))
@@ -95,13 +93,15 @@ class CertificateDates:
         return [one for file in self.files for one in self._found.get(file, ())]
 
     def troubles(self) -> list[tuple[Dated, str]]:
-        """Return what needs somebody's attention, and why; each file is told of once."""
+        """Return the certificates and revocation lists that need attention, each once with its
+        problem.
+        """
         now_s = self._wall_s()
         every = {(one.path, one.name): (one, one.trouble(now_s)) for one in self.found()}
         return [(one, trouble) for one, trouble in every.values() if trouble]
 
     def warn(self) -> None:
-        """Log what needs attention, unless that was done within the last day."""
+        """Log a warning for each problem, at most once a day."""
         now_s = self._wall_s()
         troubles = self.troubles()
         recently = {
@@ -116,7 +116,7 @@ class CertificateDates:
 
 
 def _read(file: Watched) -> list[Dated]:
-    """Return what is dated in a file; raise ValueError if it can not be read."""
+    """Return the validity periods in a file; raise ValueError if it cannot be read."""
     port, kind, path = file
     found: list[Dated] = []
     if kind == REVOCATIONS:
@@ -138,17 +138,17 @@ def _read(file: Watched) -> list[Dated]:
 # --- renewal --------------------------------------------------------------------------------------
 
 LOOK_INTERVAL_S = 10.0
-RETRY_S = 3600.0  # there is a month for it
+RETRY_S = 3600.0  # renewal starts a month before expiry
 
 
 class Upkeep:
-    """Renews the certificates that a server signed itself, and warns of the others.
+    """Renews the certificates that a server signed itself, and warns before the others expire.
 
     Args:
-        dates: of all certificates that the server uses.
-        own: each makes a pair anew if it is in its last month; raises DiskFailed.
-        authority: returns who vouches for the client port now.
-        store: keeps that for `dqlite-py token`, called when it has changed; raises DiskFailed.
+        dates: monitors all certificates that the server uses.
+        own: functions that each renew a key pair in its last month; they raise DiskFailed.
+        authority: returns the current CA bundle of the client port.
+        store: saves a changed bundle for `dqlite-py token`; raises DiskFailed.
         periodic: further work for each round, called on the event loop.
     """
 
@@ -168,7 +168,10 @@ class Upkeep:
         self._stored: bytes | None = None
 
     async def run(self) -> None:
-        """Look at everything every 10 s until cancelled; at once over if there is nothing."""
+        """Check and renew certificates every 10 s until cancelled.
+
+        Returns at once without TLS files.
+        """
         loop, retry_at_s = asyncio.get_running_loop(), 0.0
         while self.dates.files:
             self.dates.warn()

@@ -1,7 +1,8 @@
-"""What certificates and revocation lists say of themselves (RFC 5280, in DER: X.690).
+"""A minimal DER reader for X.509 certificates and revocation lists (RFC 5280, X.690).
 
-Names, times and serial numbers only: OpenSSL decides what is trusted. Python's ssl shows them of
-verified certificates alone, and cryptography takes 9 MB of memory for it.
+It reads only names, times and serial numbers; OpenSSL decides what is trusted. Python's ssl module
+exposes these fields only for verified certificates, and importing cryptography costs 9 MB of
+memory.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from dqlite_py.records import dataclass
 INTEGER, BIT_STRING, OCTET_STRING, OID = 0x02, 0x03, 0x04, 0x06
 SEQUENCE, SET = 0x30, 0x31
 UTC_TIME, GENERALIZED_TIME = 0x17, 0x18
-VERSION, EXTENSIONS = 0xA0, 0xA3  # tags of their own in a certificate
+VERSION, EXTENSIONS = 0xA0, 0xA3  # context-specific tags in a certificate
 
 _COMMON_NAME = bytes.fromhex("550403")
 _ALTERNATIVE_NAMES = bytes.fromhex("551d11")
@@ -24,7 +25,7 @@ _ENCODINGS = {0x14: "latin-1", 0x1C: "utf-32-be", 0x1E: "utf-16-be"}  # others a
 
 
 class Element(NamedTuple):
-    """One element: its tag, its content, and the whole of it."""
+    """One DER element: its tag, its content, and its complete encoding."""
 
     tag: int
     content: bytes
@@ -33,27 +34,27 @@ class Element(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """What a certificate says. ``name`` is for people: the common name, or what there is."""
+    """The fields of a certificate. ``name`` is for display: the common name, or another attribute."""
 
     name: str
     subject: bytes
     issuer: bytes
-    begins_s: int  # Unix seconds, as the next
+    begins_s: int  # this and the next are Unix times
     ends_s: int
     has_alternative_names: bool
 
 
 @dataclass(frozen=True, slots=True)
 class RevocationList:
-    """Which certificates an authority has taken back, by serial number."""
+    """The serial numbers of the certificates that a CA has revoked."""
 
     issuer: str
     serials: frozenset[int]
-    next_update_s: int | None  # Unix seconds; None if it does not say
+    next_update_s: int | None  # Unix time; None if the list has no such field
 
 
 def elements(data: bytes) -> Iterator[Element]:
-    """Yield what stands side by side in ``data``; raise ValueError where that is no DER."""
+    """Yield the consecutive DER elements in ``data``; raise ValueError if it is malformed."""
     at = 0
     while at < len(data):
         start, end = _extent(data, at)
@@ -62,7 +63,7 @@ def elements(data: bytes) -> Iterator[Element]:
 
 
 def _extent(data: bytes, at: int) -> tuple[int, int]:
-    """Return where the content of the element at ``at`` begins and ends."""
+    """Return the start and end of the content of the element at offset ``at``."""
     if at + 2 > len(data):
         raise ValueError("it ends in the middle of an element")
     length, start = data[at + 1], at + 2
@@ -77,14 +78,16 @@ def _extent(data: bytes, at: int) -> tuple[int, int]:
 
 
 def first(data: bytes) -> Element:
-    """Return the element that ``data`` begins with; raise ValueError if there is none."""
+    """Return the first DER element in ``data``; raise ValueError if there is none."""
     for element in elements(data):
         return element
     raise ValueError("an element is empty")
 
 
 def parts(data: bytes) -> list[Element]:
-    """Return the elements of the sequence that ``data`` begins with; raise ValueError if none."""
+    """Return the elements of the SEQUENCE at the start of ``data``; raise ValueError if it is not
+    one.
+    """
     sequence = first(data)
     if sequence.tag != SEQUENCE:
         raise ValueError("it is not what it is said to be")
@@ -92,12 +95,14 @@ def parts(data: bytes) -> list[Element]:
 
 
 def _signed(der: bytes) -> list[Element]:
-    """Return the fields of what an authority signed, which stands before its signature."""
+    """Return the fields of the signed part (the "TBS" structure) of a certificate or revocation
+    list.
+    """
     return parts(first(first(der).content).whole)
 
 
 def read_certificate(der: bytes) -> Certificate:
-    """Return what a certificate says; raise ValueError if it is none."""
+    """Parse a DER certificate; raise ValueError if it is malformed."""
     fields = _signed(der)
     if fields and fields[0].tag == VERSION:
         del fields[0]
@@ -116,7 +121,7 @@ def read_certificate(der: bytes) -> Certificate:
 
 
 def read_revocation_list(der: bytes) -> RevocationList:
-    """Return what a revocation list says; raise ValueError if it is none."""
+    """Parse a DER revocation list; raise ValueError if it is malformed."""
     fields = _signed(der)
     if fields and fields[0].tag == INTEGER:  # the version
         del fields[0]
@@ -131,7 +136,7 @@ def read_revocation_list(der: bytes) -> RevocationList:
 
 
 def _serials(revoked: bytes) -> Iterator[int]:
-    """Yield the first field of each entry; lists may have hundreds of thousands."""
+    """Yield the serial number of each entry. A list may have hundreds of thousands of entries."""
     at = 0
     while at < len(revoked):
         entry, end = _extent(revoked, at)
@@ -141,7 +146,7 @@ def _serials(revoked: bytes) -> Iterator[int]:
 
 
 def serial_number(der: bytes) -> int:
-    """Return the serial number of a certificate; raise ValueError if it is none."""
+    """Return the serial number of a DER certificate; raise ValueError if it is malformed."""
     for field in _signed(der):
         if field.tag == INTEGER:
             return int.from_bytes(field.content, "big", signed=True)
@@ -149,7 +154,7 @@ def serial_number(der: bytes) -> int:
 
 
 def _name(name: Element) -> str:
-    """Return the last common name, or whatever is last; etcd's library takes that one too."""
+    """Return the last common name, as Go's library does, or else the last attribute of any kind."""
     found = {}
     for relative in elements(name.content):
         for attribute in elements(relative.content):

@@ -1,8 +1,8 @@
-"""Certificates, keys and revocation lists as people save them.
+"""A tolerant reader for files with certificates, private keys and revocation lists.
 
-Editors add byte-order marks and other line ends, ``openssl`` writes text between the blocks,
-authorities hand out DER under the name of PEM. What can be read in one way only is read; anything
-else is refused with the file and the cause.
+Editors add byte-order marks and change line endings, ``openssl`` writes text between the blocks,
+and CAs deliver DER in files named .pem. Any file with an unambiguous meaning is accepted. Anything
+else is rejected with the file name and the cause.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from dqlite_py.records import dataclass
 from dqlite_py.system.memory_file import memory_file
 from dqlite_py.system.tls import der
 
-FILE_MAX_BYTES = 64 << 20  # revocation lists of public authorities have some 10 MB
+FILE_MAX_BYTES = 64 << 20  # revocation lists of public CAs reach about 10 MB
 
 CERTIFICATE, KEY, REVOCATION_LIST = "certificate", "private key", "revocation list"
 _KINDS = {
     "CERTIFICATE": CERTIFICATE,
     "X509 CERTIFICATE": CERTIFICATE,
-    "TRUSTED CERTIFICATE": CERTIFICATE,  # OpenSSL's own: followed by what it is trusted for
+    "TRUSTED CERTIFICATE": CERTIFICATE,  # OpenSSL's format, followed by trust settings
     "PRIVATE KEY": KEY,
     "RSA PRIVATE KEY": KEY,
     "EC PRIVATE KEY": KEY,
@@ -32,14 +32,14 @@ _KINDS = {
 }
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
 _BEGIN = b"-----BEGIN "
-_BEGIN_TWICE = b"LS0tLS1CRUdJTi"  # the same in base64: a Kubernetes secret
-_HEADERS = re.compile(rb"\s*(?:[A-Za-z-]+:[^\n]*\n)+")  # RFC 1421: of encrypted keys
+_BEGIN_TWICE = b"LS0tLS1CRUdJTi"  # the same in base64, as in a Kubernetes secret
+_HEADERS = re.compile(rb"\s*(?:[A-Za-z-]+:[^\n]*\n)+")  # RFC 1421 headers of encrypted keys
 _LINE_CHARACTERS = 64
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """One thing of a file; ``label`` is what PEM calls it."""
+    """One object of a PEM or DER file. ``label`` is the text after "BEGIN" in PEM."""
 
     label: str
     der: bytes
@@ -47,11 +47,11 @@ class Block:
 
     @property
     def kind(self) -> str:
-        """Return what it is: one of the kinds above, or its label in small letters."""
+        """The block's type: CERTIFICATE, KEY, REVOCATION_LIST, or else its label in lower case."""
         return _KINDS.get(self.label, self.label.lower())
 
     def pem(self) -> bytes:
-        """Return it as OpenSSL writes it."""
+        """Return the block as PEM, formatted as OpenSSL writes it."""
         text = binascii.b2a_base64(self.der, newline=False)
         lines = (text[at : at + _LINE_CHARACTERS] for at in range(0, len(text), _LINE_CHARACTERS))
         name = self.label.encode()
@@ -59,7 +59,7 @@ class Block:
 
 
 def read(path: str) -> bytes:
-    """Return what a file holds; raise ValueError naming it and why it can not be read."""
+    """Return the content of a file; raise ValueError with its name and the cause if that fails."""
     try:
         with open(path, "rb") as file:
             content = file.read(FILE_MAX_BYTES + 1)
@@ -71,9 +71,9 @@ def read(path: str) -> bytes:
 
 
 def blocks(content: bytes) -> list[Block]:
-    """Return all that a file holds, in its order; raise ValueError for one that is damaged."""
-    # UTF-16 is ASCII between zeros, and what else it has stands outside of the blocks. Copied out
-    # of JSON, line ends are two characters that base64 does not have.
+    """Return all blocks of a PEM or DER file in order; raise ValueError if one is damaged."""
+    # Removing NUL bytes turns the blocks of a UTF-16 file into ASCII. Text copied out of JSON has
+    # escaped newlines, and a backslash cannot occur in base64.
     text = content.replace(b"\0", b"").replace(b"\\n", b"\n")
     if _BEGIN not in text:
         return [Block(_label(content), content)] if content[:1] == b"\x30" else []
@@ -89,7 +89,7 @@ def blocks(content: bytes) -> list[Block]:
             decoded = binascii.a2b_base64(b"".join(body.split()), strict_mode=True)
             if label in _KINDS and not encrypted:
                 der.first(decoded)
-        except ValueError as error:  # of both
+        except ValueError as error:  # from base64 or from DER
             raise ValueError(f"number {len(found) + 1} in it, {label}, is damaged") from error
         found.append(Block(label, decoded, encrypted))
     if len(found) != text.count(_BEGIN):
@@ -98,7 +98,7 @@ def blocks(content: bytes) -> list[Block]:
 
 
 def _label(content: bytes) -> str:
-    """Return what PEM would call a file in DER; raise ValueError if it is no DER."""
+    """Return the PEM label that fits a DER file; raise ValueError if it is not DER."""
     whole = der.first(content)
     inner = list(der.elements(whole.content))
     tags = [one.tag for one in inner]
@@ -118,9 +118,10 @@ def _label(content: bytes) -> str:
 
 
 def choose(path: str, kind: str) -> list[Block]:
-    """Return the blocks of ``kind`` in a file, one at least.
+    """Return the blocks of ``kind`` in a file.
 
-    Raises ValueError with one line that names the file and says why there is none.
+    If there is none, raises ValueError with one line that names the file and says what it contains
+    instead.
     """
     content = read(path)
     try:
@@ -149,12 +150,12 @@ def _instead(content: bytes, found: list[Block]) -> str:
 
 
 def certificates(path: str) -> list[Block]:
-    """Return the certificates in a file, one at least; raise ValueError, see ``choose``."""
+    """Return the certificates in a file; raise ValueError naming the file if it has none."""
     return choose(path, CERTIFICATE)
 
 
 def private_key(path: str) -> Block:
-    """Return the first key in a file; raise ValueError, see ``choose``, also if it is encrypted."""
+    """Return the first private key in a file; raise ValueError if there is none or it is encrypted."""
     key = choose(path, KEY)[0]
     if key.is_encrypted:
         raise ValueError(f"{path} is encrypted; a server needs a key without passphrase")
@@ -162,14 +163,14 @@ def private_key(path: str) -> Block:
 
 
 def bare(found: list[Block]) -> list[Block]:
-    """Return certificates without what OpenSSL may have written of whom they are trusted by."""
+    """Return the certificates without the trust settings that OpenSSL may have appended."""
     return [Block("CERTIFICATE", der.first(block.der).whole) for block in found]
 
 
 def from_the_owner(found: list[Block]) -> list[Block]:
-    """Return certificates with the one first that signed none of the others, then its issuer.
+    """Sort a certificate chain: first the leaf, which signed none of the others, then each issuer.
 
-    Raises ValueError for what is no certificate.
+    Raises ValueError if a block is not a certificate.
     """
     left = [(der.read_certificate(block.der), block) for block in found]
     issuers = {one.issuer for one, _ in left if one.issuer != one.subject}
@@ -185,23 +186,25 @@ def from_the_owner(found: list[Block]) -> list[Block]:
 
 
 def joined(found: list[Block]) -> bytes:
-    """Return blocks as one PEM file."""
+    """Return the blocks as the content of one PEM file."""
     return b"".join(block.pem() for block in found)
 
 
 @contextmanager
 def as_file(content: bytes) -> Iterator[str]:
-    """Give a path by which OpenSSL reads ``content``, which is on no disk."""
+    """Yield a path from which OpenSSL can read ``content`` without it being written to disk."""
     with memory_file(content) as file:
         yield f"/proc/self/fd/{file.fileno()}"
 
 
-# --- whether files have changed since they were read ----------------------------------------------
+# --- detecting changed files ----------------------------------------------------------------------
 Stamp = tuple[tuple[int, ...] | None, ...]
 
 
 def stamp(paths: Iterable[str]) -> Stamp:
-    """Return what tells one version of each file from another; None for one that is not there."""
+    """Return a fingerprint of each file's metadata that changes with the file; None if it is
+    missing.
+    """
     found: list[tuple[int, ...] | None] = []
     for path in paths:
         try:

@@ -1,6 +1,6 @@
-"""Certificates that a server signs itself: ``--auto-tls`` and ``--peer-auto-tls``.
+"""Self-signed certificates for ``--auto-tls`` and ``--peer-auto-tls``.
 
-They encrypt; they prove nothing, because nobody vouches for them (etcd behaviour).
+As in etcd, they provide encryption but no authentication, because no CA has signed them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ DAYS_PER_YEAR = 365
 RENEW_BEFORE = timedelta(days=30)
 CLOCK_SKEW = timedelta(hours=1)
 CLOCK_UNSET_BEFORE = datetime(2025, 1, 1, tzinfo=UTC)
-"""Machines without a battery for their clock start in 1970, until the network tells them."""
+"""A machine without a clock battery starts in 1970 until it gets the time from the network."""
 
 ORGANISATION = "dqlite-py"
 
@@ -31,12 +31,12 @@ ORGANISATION = "dqlite-py"
 def ensure_pair(
     folder: str, name: str, hosts: Sequence[str], *, validity_years: int, now: datetime
 ) -> tuple[str, str]:
-    """Return the paths of a certificate for ``hosts`` and its key, ``NAME.crt`` and ``NAME.key``.
+    """Return the paths ``NAME.crt`` and ``NAME.key`` of a self-signed pair, creating it if needed.
 
-    A pair that is there is kept while it fits the hosts and lasts 30 days more, so that a restart
-    does not change it, and while the clock is not set; otherwise a new one replaces it. Both files
-    are 0600 and durable before they have their names, the key first, which a running server
-    follows. Raises OSError, and StartRefused for what is no name of a host.
+    An existing pair is kept if it matches ``hosts`` and is valid for 30 more days, or if the clock
+    is not set, so a restart does not change it. New files have mode 0600 and are synced before they
+    are renamed, the key first; a running server reloads them. Raises OSError, and StartRefused for
+    an invalid host name.
     """
     certificate_path, key_path = f"{folder}/{name}.crt", f"{folder}/{name}.key"
     if not _still_good(certificate_path, key_path, hosts, now):
@@ -77,9 +77,9 @@ def key_pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> bytes:
 
 
 def subject_names(hosts: Iterable[str]) -> list[x509.GeneralName]:
-    """Return addresses and names as certificates have them, each once.
+    """Return the subject alternative names for host names and IP addresses, without duplicates.
 
-    Raises StartRefused for what is neither.
+    Raises StartRefused for an invalid host name.
     """
     names: list[x509.GeneralName] = []
     for host in dict.fromkeys(hosts):
@@ -102,11 +102,11 @@ def _still_good(certificate_path: str, key_path: str, hosts: Sequence[str], now:
             key = serialization.load_pem_private_key(file.read(), None)
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (OSError, ValueError, TypeError, x509.ExtensionNotFound):
-        return False  # none yet, or damaged: it is made anew
+        return False  # missing or damaged, so it is regenerated
     if key.public_key() != certificate.public_key() or set(names) != set(subject_names(hosts)):
         return False
     if now < CLOCK_UNSET_BEFORE:
-        return True  # clients may trust this very pair, which nothing says is over
+        return True  # clients may trust this pair, and its expiry cannot be checked
     begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     return begins <= now and now + RENEW_BEFORE < ends
 
@@ -114,11 +114,11 @@ def _still_good(certificate_path: str, key_path: str, hosts: Sequence[str], now:
 def replace_files(
     contents: Mapping[str, bytes], prepare: Callable[[str, int], None] | None = None
 ) -> None:
-    """Write files of one folder, readable by the owner only and durable under their names.
+    """Durably replace several files in one directory. By default only their owner can read them.
 
-    They get their names together, because connections that begin in between find no pair.
-    ``prepare`` gets the path and the descriptor of each new file, to change its owner or mode. If a
-    write fails, as on a full disk, no file is changed.
+    All files are written before the first is renamed, which keeps the time short during which a new
+    connection sees a mismatched key pair. If a write fails, as on a full disk, no file changes.
+    ``prepare`` receives the path and descriptor of each new file, to change its owner or mode.
     """
     try:
         for path, content in contents.items():
@@ -142,5 +142,5 @@ def replace_files(
 
 
 def now_utc() -> datetime:
-    """Return the time of day, for ``now`` above."""
+    """Return the current time in UTC, for the ``now`` parameters of this module."""
     return datetime.now(UTC)
