@@ -1,11 +1,11 @@
-"""The version of this program, and that of etcd which it presents to clients.
+"""The version of dqlite-py, and the etcd version that it reports to clients.
 
-Clients choose features by etcd's. Plain ``X.Y.Z``: some clients parse the parts as integers and
-fail on any suffix.
+Clients choose features by the etcd version. It is a plain ``X.Y.Z``, because some clients parse the
+parts as integers and fail on any suffix.
 
-This program's has the commit that it was built of behind the release, as ``0.1.0+g907b57e``, so
-that an upgrade from commit to commit can be followed. The package is built with what ``of_source``
-returns: this module needs the standard library alone.
+The dqlite-py version includes the commit, as in ``0.1.0+g907b57e``, so that upgrades between
+commits are visible. The package build calls ``source_version``, so this module may import only the
+standard library.
 """
 
 from __future__ import annotations
@@ -20,21 +20,22 @@ PROJECT: Final = 'name = "dqlite_py"'
 
 
 def of_source(root: str | os.PathLike[str] = SOURCE) -> str:
-    """Return the version of the source in ``root``: with its commit, if that is a checkout."""
+    """Return the version of the source tree ``root``, with the commit if it is a Git checkout."""
     commit = _commit(root)
     return f"{RELEASE}+g{commit[:COMMIT_LENGTH]}" if commit else RELEASE
 
 
 def _commit(root: str | os.PathLike[str]) -> str:
-    """Return what is checked out in ``root``, empty if it is no checkout of this project.
+    """Return the commit checked out in ``root``; empty if it is not a checkout of this project.
 
-    Git itself may be missing, and refuses to read what belongs to another user.
+    This reads Git's files directly, because Git may be missing and refuses to read another user's
+    repository.
     """
     try:
         if PROJECT not in _text(root, "pyproject.toml"):
             return ""
         git = os.path.join(root, ".git")
-        if os.path.isfile(git):  # a worktree of another checkout
+        if os.path.isfile(git):  # a linked worktree
             git = os.path.join(root, _text(git).removeprefix("gitdir:").strip())
         shared = os.path.join(git, "commondir")
         common = os.path.join(git, _text(shared)) if os.path.exists(shared) else git
@@ -46,7 +47,7 @@ def _commit(root: str | os.PathLike[str]) -> str:
             return _text(common, name)
         packed = _text(common, "packed-refs").splitlines()
         return next((line.split()[0] for line in packed if line.endswith(f" {name}")), "")
-    except OSError:  # an installed package, or an archive of the source
+    except OSError:  # an installed package, or a source archive
         return ""
 
 
@@ -56,19 +57,19 @@ def _text(*path: str | os.PathLike[str]) -> str:
 
 
 def _running() -> str:
-    """Return the version of the code that runs; a checkout may be newer than its installation."""
+    """Return the running code's version, preferring the checkout to the installation record."""
     found = of_source()
     return installed(SOURCE) if found == RELEASE else found
 
 
 def installed(folder: str | os.PathLike[str]) -> str:
-    """Return the version of the package in ``folder``, by the record that pip lays beside it.
+    """Return the version of the package installed in ``directory``, from its .dist-info name.
 
-    ``importlib.metadata`` would tell the same for a tenth of the time that a start takes.
+    ``importlib.metadata`` would give the same result, but add a tenth to the start time.
     """
     try:
         records = [one for one in os.listdir(folder) if one.endswith(".dist-info")]
-    except OSError:  # a copy within another program, as PyInstaller makes them
+    except OSError:  # bundled into another program, as by PyInstaller
         return RELEASE
     own = next((one for one in records if one.startswith("dqlite_py-")), "")
     return own.removeprefix("dqlite_py-").removesuffix(".dist-info") or RELEASE

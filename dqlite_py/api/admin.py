@@ -84,8 +84,8 @@ class AdminHandlers:
             await self.replica.checkpoint()
         found = await self.replica.check_databases()
         versions, leader_id = self.replica.sqlite_versions(), self.replica.leader_id
-        # Versions of SQLite differ in how they write a number as text, and so in where an index on
-        # such texts has a row. Only the one that wrote it can tell whether something is wrong.
+        # SQLite versions format numbers as text differently, so an index on such text can look
+        # damaged to another version. Index problems count only with the leader's version.
         wrote = versions.get(leader_id, "") in {"", versions.get(self.replica.member_id, "")}
         return pb.CheckResponse(
             databases=[

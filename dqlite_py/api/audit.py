@@ -37,9 +37,7 @@ class Event(NamedTuple):
 
 
 def _copied(**names: str) -> Callable[[Any], Fields]:
-    """Return a selector that copies request fields; each keyword maps a log field to a request
-    field.
-    """
+    """Return a selector that copies request fields, given as ``log_field="request_field"``."""
     return lambda request: {logged: getattr(request, own) for logged, own in names.items()}
 
 
@@ -161,9 +159,7 @@ class Trail:
         self.is_event = False  # the call is logged whatever its outcome
 
     def note_error(self, error: BaseException) -> None:
-        """Log ``error`` if it is an access denial that has not been and will not be logged
-        otherwise.
-        """
+        """Log ``error`` if it is an access denial that no other audit line covers."""
         if self.is_event or error is self._denial or self.outcome(error) is not Outcome.DENIED:
             return
         self._denial = error
@@ -248,9 +244,7 @@ def needs_trail(route: Route) -> bool:
 
 
 def audited(route: Route, handler: Handler, audit: AuditLog, book: AuthBook) -> Handler:
-    """Wrap a handler so that each call gets an `AuditTrail` and logs its event or denial at the
-    end.
-    """
+    """Wrap a handler so that each call gets an `AuditTrail` and is logged when it ends."""
     event = event_of(route)
 
     async def handle(*arguments: Any) -> Any:

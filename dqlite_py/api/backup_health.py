@@ -68,7 +68,7 @@ def _assess(
 
 
 def _encodable(text: str) -> str:
-    """Truncate and escape ``text`` so that protobuf accepts it. A file name may not be valid UTF-8."""
+    """Truncate and escape ``text`` for protobuf; a file name may not be valid UTF-8."""
     return text[:MAX_TEXT_LENGTH].encode(errors="backslashreplace").decode()
 
 

@@ -71,7 +71,7 @@ class Calls:
         self._second = self._told = 0  # the current second, and the slow calls logged in it
 
     def handled(self, path: str, code: Code, taken_s: float, client: str) -> None:
-        """Record a finished call in the metrics, and log it if it was slow. Every call ends here."""
+        """Record a finished call in the metrics, and log it if it was slow."""
         self._ended[path][code] += 1
         if path in self.long_s:
             self.long_s[path].observe(taken_s)
@@ -82,7 +82,7 @@ class Calls:
             self._tell_slow(path, code, taken_s, client)
 
     def _tell_slow(self, path: str, code: Code, taken_s: float, client: str) -> None:
-        """Log a slow call, with a rate limit, because on an overloaded server all calls are slow."""
+        """Log a slow call, with a rate limit because an overloaded server has many."""
         second = int(monotonic())
         if second != self._second:
             self._second, self._told = second, 0
@@ -127,7 +127,7 @@ class Calls:
         return result
 
     def refusal(self, path: str, error: Exception) -> Refused:
-        """Convert a handler's error to the gRPC status for the client, and report internal errors."""
+        """Convert a handler's error to a gRPC status, and report it if it is internal."""
         if isinstance(error, Refused):
             return error
         code, message = status_of(error)

@@ -108,9 +108,7 @@ class _Lines:
         await self._write(line, f"id: {found.position}\n")
 
     async def end(self, error: str, *, is_retryable: bool) -> None:
-        """Write the last line: why the feed ends, and whether the client can resume at the same
-        position.
-        """
+        """Write the last line: why the feed ends, and whether the client can resume it."""
         line = {"error": error, "retryable": True} if is_retryable else {"error": error}
         await self._write(line, "event: end\n")
 

@@ -59,7 +59,7 @@ class ServerCounts:
     handshakes_refused: Counter[tuple[str, ...]] = field(default_factory=Counter)
 
     def connection_ended(self, reason: str) -> None:
-        """Count a client connection that the server closed; ``reason`` becomes the metric's label."""
+        """Count a client connection that the server closed, labelled with ``reason``."""
         self.connections_ended[(reason,)] += 1
 
     def tls_refused(self, port: str) -> None:
@@ -284,9 +284,7 @@ def _snapshots(figures: Figures) -> Sources:
 
 
 def _scheduled_snapshots(backups: BackupHealth) -> Sources:
-    """Return the unlabelled snapshot series, which describe the destination with the oldest
-    snapshot.
-    """
+    """Return the unlabelled snapshot series, for the destination with the oldest snapshot."""
 
     def stalest() -> DestinationHealth:
         return min(

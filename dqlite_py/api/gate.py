@@ -65,14 +65,13 @@ class Gate:
         return self._auth.book
 
     def certificate_user(self, call: Call) -> str | None:
-        """Return the user named by the call's client certificate, or None if the certificate is not
-        used for login.
-        """
+        """Return the user that the call's client certificate logs in as, or None."""
         return self._auth.certificate_user(call.metadata, call.certificate_name)
 
     async def as_caller(self, call: Call, work: Callable[[Caller | None], Awaitable[T]]) -> T:
-        """Authenticate the call and run ``work`` with the caller, for services that authorize each
-        message of a stream.
+        """Authenticate the call and run ``work`` with the caller.
+
+        This is for services that authorize each message of a stream.
 
         The caller is None while authentication is off. Raises InvalidAuthToken.
         """
@@ -82,8 +81,9 @@ class Gate:
         return await self._attempt(call, Access.JUDGED, lambda known: work(known.caller), trail)
 
     def guard(self, routes: Iterable[Route]) -> list[Route]:
-        """Return the routes with the gate's checks in front of each handler, which finds the user
-        in ``Call.caller``.
+        """Return the routes with the gate's checks in front of each handler.
+
+        The handler finds the authenticated user in ``Call.caller``.
 
         A rejected call raises InvalidClientApiVersion, NotSupportedForLearner or NoLeader.
         Authentication follows, and raises InvalidAuthToken, UserEmpty, UserNotFound or
@@ -109,9 +109,7 @@ class Gate:
         return Trail(self._auth.audit, self._auth.book, path, call.client)
 
     def _at_once(self, answer: AtOnce) -> AtOnce:
-        """Wrap a route's fast path so that it serves only calls that need none of the gate's
-        checks.
-        """
+        """Restrict a route's fast path to calls that need none of the gate's checks."""
         replica, book, versions = self._replica, self._auth.book, self.unary_versions
 
         def admitted(message: bytes, call: Call) -> bytes | Awaitable[Any] | None:
@@ -198,8 +196,7 @@ class Gate:
     async def _attempt(
         self, call: Call, access: Access, work: Callable[[Call], Awaitable[T]], trail: Trail
     ) -> T:
-        """Authorize the call and run ``work``; retry if this member's auth state turns out to be
-        stale.
+        """Authorize the call and run ``work``; retry if this member's auth state was stale.
 
         ``work`` has had no effect when it raises AuthOldRevision or UserEmpty. Unlike with etcd, a
         client therefore never sees AuthOldRevision for a token that is still valid. A retry cannot
@@ -222,9 +219,7 @@ class Gate:
         raise AuthOldRevision
 
     async def _admit(self, call: Call, access: Access, trail: Trail) -> Call:
-        """Return the call with its authenticated caller; raise if the caller lacks the access
-        level.
-        """
+        """Return the call with its authenticated caller; raise if access is denied."""
         auth = self._auth
         known = await (
             auth.before_change() if access is Access.ROOT_UNJUDGED else auth.book.known()
@@ -251,7 +246,7 @@ class Gate:
 
 
 class _Leadership:
-    """Ends the streams that require a leader when the leader is lost. One timer serves all streams."""
+    """Ends the streams that require a leader when it is lost, with one timer for all streams."""
 
     def __init__(self, has_leader: Callable[[], bool], election_timeout_s: float) -> None:
         self._has_leader = has_leader
@@ -262,9 +257,7 @@ class _Leadership:
         self._timer: asyncio.TimerHandle | None = None
 
     async def lead(self, handling: Awaitable[None]) -> None:
-        """Run a stream's handler; raise NoLeader once no leader has been known for three election
-        timeouts.
-        """
+        """Run a stream's handler; raise NoLeader after three leaderless election timeouts."""
         task = asyncio.current_task()
         assert task is not None
         self._streams[task] = False

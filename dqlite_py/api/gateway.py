@@ -154,8 +154,7 @@ HTTP_STATUS: Mapping[Code, HTTPStatus] = {
 
 
 class Gateway:
-    """Translates HTTP requests for the paths in ``METHOD_BY_URL_PATH`` into calls of the route
-    table.
+    """Translates the HTTP requests under /v3/ into calls of the route table.
 
     A request may be up to ``max_message_bytes`` long as protobuf, and twice that as JSON. The calls
     are counted in the same metrics as gRPC calls.
@@ -245,17 +244,13 @@ class Gateway:
 
 
 class _Aside:
-    """Runs large conversions in a single worker thread, so that the event loop keeps half of the
-    CPU time.
-    """
+    """Runs large JSON conversions in one worker thread, leaving the event loop half the CPU."""
 
     def __init__(self) -> None:
         self._thread = Aside(1)
 
     async def run(self, size_bytes: int, work: Callable[..., T], *arguments: Any) -> T:
-        """Call ``work`` and return its result: inline for a small message, in the worker thread
-        otherwise.
-        """
+        """Return the result of ``work``, run inline if small and in the worker otherwise."""
         if size_bytes < ASIDE_BYTES:
             return work(*arguments)
         return await self._thread.run(work, *arguments)
@@ -323,7 +318,7 @@ class _Share:
         self._given_way = False
 
     def hold(self) -> None:
-        """Charge the buffered bytes to the budget; raise BodyUnusable if the budget is exhausted."""
+        """Charge the buffered bytes to the budget; raise BodyUnusable if it is exhausted."""
         more_bytes = self._splitter.held_bytes - self._held_bytes
         if self._budget is not None:
             self._given_way = not self._budget.take(more_bytes, self)
@@ -343,7 +338,7 @@ class _Share:
         self._held_bytes = 0
 
     def give_way(self) -> None:
-        """Discard the buffer to free memory for other requests. The stream fails on its next chunk."""
+        """Discard the buffer to free memory; the stream then fails on its next chunk."""
         self.give_back()
         self._splitter.drop()
         self._given_way = True
@@ -369,9 +364,7 @@ class _Answer:
         await self._response.write(body)
 
     def sender(self, route: Route, sent: dict[str, int]) -> Callable[[Any], Any]:
-        """Return the ``send`` function for a streaming handler, which writes each message as a
-        line.
-        """
+        """Return a ``send`` function for a streaming handler: one JSON line per message."""
 
         async def send_line(message: Any) -> None:
             for one in each(message):

@@ -33,9 +33,7 @@ class HeaderFiller:
         return self.fill(await work)
 
     def fill(self, response: R) -> R:
-        """Set this member's cluster id, member id and current term in a response's header, and
-        return the response.
-        """
+        """Set the cluster id, member id and term in a response's header; return the response."""
         header = response.header
         ids = self._ids
         if ids is None:  # they never change

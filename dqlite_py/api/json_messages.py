@@ -73,9 +73,7 @@ def _no_constant(name: str) -> Any:
 
 
 class _Object(dict[str, Any]):
-    """A JSON object that records its duplicate keys, which Python's parser would silently
-    overwrite.
-    """
+    """A JSON object that records its duplicate keys, which Python would silently overwrite."""
 
     def __init__(self, pairs: list[tuple[str, Any]]) -> None:
         super().__init__(pairs)
@@ -90,7 +88,7 @@ _DECODER = json.JSONDecoder(parse_constant=_no_constant, object_pairs_hook=_Obje
 
 @cache
 def _fields(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
-    """Return a message type's fields, keyed by both their original and their lowerCamelCase names."""
+    """Return a message type's fields, keyed by both original and lowerCamelCase name."""
     by_name = {field.json_name: field for field in descriptor.fields}
     return by_name | {field.name: field for field in descriptor.fields}
 

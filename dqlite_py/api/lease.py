@@ -43,8 +43,7 @@ class LeaseService(Protocol):
         """Renew a lease. A TTL of 0 in the response means that the lease no longer exists."""
 
     def renewal(self, lease: int) -> tuple[int, asyncio.Future[int]] | None:
-        """Start a renewal without a permission check; return the header's revision and a future for
-        the TTL.
+        """Start a renewal with no permission check; return the revision and a future TTL.
 
         The future is shared and must not be cancelled. Returns None while authentication is on.
         """

@@ -1,6 +1,4 @@
-"""Routes of etcdserverpb.Maintenance: status, hashes, alarms, leadership transfer, snapshots and
-defragmentation.
-"""
+"""Routes of etcdserverpb.Maintenance: status, alarms, hashes, snapshots and leader changes."""
 
 from __future__ import annotations
 
@@ -42,7 +40,7 @@ class MaintenanceService(Protocol):
 
 
 class UpkeepService(Protocol):
-    """Maintenance operations on the whole database. They set only the revision in response headers."""
+    """Maintenance operations on the whole database; they set only the revision in headers."""
 
     @property
     def downgrade_target(self) -> str:
@@ -158,8 +156,7 @@ class _MaintenanceCalls:
         return self._headers.fill(await self._upkeep.downgrade(request))
 
     async def snapshot(self, _request: rpc.SnapshotRequest, send: Send, _call: Call) -> None:
-        """Stream the keyspace's database file in chunks, then its SHA-256 as a last chunk (etcd
-        3.6).
+        """Stream the keyspace's database file in chunks, then its SHA-256 (as in etcd 3.6).
 
         Raises NotRead if the client reads no chunk for a minute.
         """
@@ -218,7 +215,5 @@ def _problems(leader_id: int, alarms: Collection[tuple[int, int]]) -> list[str]:
 
 
 def _alarm_access(request: rpc.AlarmRequest) -> Access:
-    """Return the access level of an Alarm request: any user may list, only root may change (as in
-    etcd).
-    """
+    """Return an Alarm request's access level: any user may list, only root may change."""
     return Access.USER if request.action == rpc.AlarmRequest.GET else Access.ROOT

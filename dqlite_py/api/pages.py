@@ -162,9 +162,7 @@ async def _problem(attempt: Awaitable[None]) -> str:
 
 
 def _checked(root: str, checks: Mapping[str, Check], counts: CheckCounts) -> dict[str, Page]:
-    """Return a page at ``root`` that runs all ``checks`` not excluded by the query, and a page for
-    each check.
-    """
+    """Return a page at ``root`` that runs all ``checks``, and one page for each check."""
 
     async def all_of(query: Query) -> Answer:
         excluded = {*query.get("exclude", ())}  # unknown names are ignored
@@ -193,9 +191,7 @@ def _checked(root: str, checks: Mapping[str, Check], counts: CheckCounts) -> dic
 async def _run(
     checks: Mapping[str, Check], query: Query, note: Callable[[str, str], None]
 ) -> Answer:
-    """Run the checks. If any fails, the response lists the result of each (as in etcd 3.5.11 and
-    later).
-    """
+    """Run the checks. If any fails, the response lists every result (as since etcd 3.5.11)."""
     lines, failed = [], False
     for name, check in checks.items():
         problem = await check()

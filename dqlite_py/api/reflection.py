@@ -23,8 +23,7 @@ VERSIONS: dict[str, ModuleType] = {"v1": reflection_v1_pb2, "v1alpha": reflectio
 
 
 def routes(paths: Iterable[str]) -> list[Route]:
-    """Return the reflection routes of both versions, which describe the methods in ``paths`` and
-    themselves.
+    """Return the reflection routes, which describe the methods in ``paths`` and themselves.
 
     A request for an unknown symbol gets an error response, and the stream continues.
     """
@@ -54,9 +53,7 @@ def _handler(pb: Any, services: list[str]) -> Callable[..., Any]:
 
 
 def _answer(request: Any, response: Any, services: list[str], sent: set[str]) -> None:
-    """Fill in the response to one reflection request; raise KeyError if the file or symbol is
-    unknown.
-    """
+    """Fill in the response to a reflection request; raise KeyError for an unknown name."""
     pool = descriptor_pool.Default()
     match request.WhichOneof("message_request"):
         case "list_services":
@@ -92,9 +89,7 @@ def _file_of(pool: Any, symbol: str) -> FileDescriptor:
 
 
 def _tell(file: FileDescriptor, response: Any, sent: set[str]) -> None:
-    """Add a file descriptor to the response, followed by its imports that the stream has not
-    received yet.
-    """
+    """Add a file descriptor to the response, with the imports that were not sent yet."""
     files: dict[str, FileDescriptor] = {}
 
     def collect(one: FileDescriptor) -> None:

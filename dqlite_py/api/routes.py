@@ -65,15 +65,13 @@ def _never(_request: Any) -> bool:
 
 
 def always(_request: Any) -> bool:
-    """Return True for any request; pass this as ``allowed_on_learner`` if a learner may always
-    serve the call.
-    """
+    """Return True; as ``allowed_on_learner``, this lets a learner serve every request."""
     return True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Route(Method):
-    """A gRPC method with its access level, and with the message types that the JSON gateway needs."""
+    """A gRPC method with its access level, and its message types for the JSON gateway."""
 
     request_type: type[Message]
     response_type: type[Message]

@@ -1,5 +1,4 @@
-"""The request handler of SQL over HTTP: /db/execute, /db/query, /db/request and rqlite's other
-endpoints.
+"""The request handler of SQL over HTTP: /db/execute, /db/query and rqlite's other endpoints.
 
 Every endpoint is implemented with calls of the route table, so permissions, limits and metrics are
 those of the same calls over gRPC. A SQLite error for a statement is part of a response with status
@@ -62,7 +61,7 @@ class _Body(NamedTuple):
 
 
 class SqlOverHttp:
-    """Serves /db/ and rqlite's pages about the cluster."""
+    """Serves the endpoints under /db/, and rqlite's endpoints that describe the cluster."""
 
     def __init__(
         self,
@@ -250,7 +249,7 @@ class SqlOverHttp:
                     await load.run_dump(upload, self._most_message_bytes)
 
     async def _backup(self, asked: _Asked) -> None:
-        """Serve /db/backup. A dump outlasts the Backup call, so revocation is watched here as well."""
+        """Serve /db/backup, watching for revoked permissions until the whole dump is sent."""
         book, caller = self._callers.users.book, await self._callers.caller(asked.call)
         require = partial(require_read, database=asked.options.database)
         async with self._scratch.for_request() as scratch, until_revoked(book, caller, require):
@@ -275,9 +274,7 @@ def _decompressed(body: bytes, max_bytes: int) -> bytes:
 
 
 class _Asked(NamedTuple):
-    """One HTTP request with its options, its response, and a function that calls routes as its
-    client.
-    """
+    """One HTTP request with its options, its response, and a way to call routes as its user."""
 
     request: WebRequest
     options: Options
@@ -352,9 +349,7 @@ async def _confirm_leader(asked: _Asked) -> None:
 
 
 async def _redirected(asked: _Asked) -> bool:
-    """Redirect to the leader if the URL has `redirect` and this member is not the leader; return
-    whether it did.
-    """
+    """Redirect to the leader if this is a follower and the URL has `redirect`; True if so."""
     if not asked.options.has("redirect"):
         return False
     status = await asked.run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())

@@ -59,9 +59,7 @@ class Answer:
             await self.send()
 
     async def send(self) -> None:
-        """Send the buffered data of an unfinished response, starting it with status 200 if
-        necessary.
-        """
+        """Send the data buffered so far, starting the response with status 200 if necessary."""
         if not self.begun:
             self.begun = True
             await self._response.start(200, [("content-type", self._content_type)])
@@ -96,8 +94,9 @@ class Answer:
         await self._response.write(body)
 
     async def refuse(self, refused: Refused) -> None:
-        """Send the HTTP error for a request that changed nothing; raise BodyUnusable if the
-        response has started.
+        """Send the HTTP error for a request that changed nothing.
+
+        Raises BodyUnusable if the response has already started.
         """
         if self.begun:
             raise BodyUnusable(HTTPStatus.SERVICE_UNAVAILABLE, refused.text)  # aborts the response
@@ -207,8 +206,7 @@ class Results:
         await self._answer.end()
 
     async def refuse(self, refused: Refused, count: int) -> None:
-        """Finish the response after an error that is not SQLite's, reporting it for the rest of
-        ``count`` results.
+        """Finish the response after a gRPC error, repeating it until there are ``count`` results.
 
         Re-raises ``refused`` if nothing has been written or sent, so that it becomes an HTTP error
         status. Some clients then retry on the next server.

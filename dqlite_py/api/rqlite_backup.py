@@ -61,7 +61,7 @@ async def download(run: Run, request: pb.BackupRequest, scratch: Scratch) -> str
 
 
 class _Output:
-    """Writes the body of a backup response, with optional gzip compression and journal mode change."""
+    """Writes a backup response's body, with optional gzip and change of journal mode."""
 
     def __init__(self, answer: Answer, scratch: Scratch, *, compress: bool, no_wal: bool) -> None:
         self._answer = answer
@@ -80,9 +80,7 @@ class _Output:
         await self._answer.put(data)
 
     async def write_all(self, read: Callable[[], bytes]) -> None:
-        """Call the blocking ``read`` in a worker thread and send its chunks, until it returns an
-        empty one.
-        """
+        """Send the chunks that the blocking ``read`` returns, until it returns an empty one."""
         while data := await self._scratch.run(read):
             await self.write(data)
 

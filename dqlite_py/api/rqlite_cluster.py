@@ -1,6 +1,4 @@
-"""Cluster information in rqlite's format, from which its clients find the leader and the other
-servers.
-"""
+"""Cluster information in rqlite's format, by which its clients discover the servers."""
 
 from __future__ import annotations
 

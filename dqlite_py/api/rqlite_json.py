@@ -245,9 +245,7 @@ class Writer:
         self.colon = ": " if pretty else ":"
 
     def line(self, depth: int) -> str:
-        """Return a newline and the indentation for ``depth``, or an empty string for compact
-        output.
-        """
+        """Return a newline indented to ``depth``, or an empty string for compact output."""
         return "\n" + "    " * depth if self._pretty else ""
 
     def text(self, value: Any, depth: int) -> str:
@@ -286,9 +284,7 @@ def writer(*, pretty: bool = False, blob_array: bool = False) -> Writer:
 
 
 class RowsWriter:
-    """Encodes one result incrementally: call ``encode_rows`` any number of times, then
-    ``encode_end``.
-    """
+    """Encodes one result in steps: call ``encode_rows`` repeatedly, then ``encode_end``."""
 
     DEPTH: Final = 2  # the nesting level of an item of "results"
 
@@ -351,9 +347,7 @@ class RowsWriter:
 
 
 def _head(writer: Writer, names: tuple[str, ...], types: tuple[str, ...], associative: bool) -> str:
-    """Return the JSON of a result up to its rows: the column names, the types and the key of the
-    rows.
-    """
+    """Return the JSON that precedes a result's rows: the column names and types."""
     depth = RowsWriter.DEPTH
     line = writer.line(depth + 1)
     if associative:

@@ -126,9 +126,7 @@ class Upload:
             yield text.strip()
 
     def _reserve(self, size_bytes: int) -> None:
-        """Reserve memory for a long statement, which is copied several times, until
-        ``release_memory``.
-        """
+        """Reserve memory for the copies of a long statement, until ``release_memory``."""
         if size_bytes <= _longest_bytes.get(self, _UNCOUNTED_BYTES):
             return
         bytes_max = SUPERVISOR.budget_bytes // 2
@@ -159,9 +157,7 @@ class Load:
         self._exists = True  # whether the target database exists
 
     async def receive(self, request: WebRequest) -> Upload:
-        """Check that the client may write to the database, then store the request body in a
-        temporary file.
-        """
+        """Check the client's write permission, then store the body in a temporary file."""
         try:
             await self._run(EXECUTE, pb.ExecuteRequest(database=self._options.database))
         except Refused as refused:
@@ -233,9 +229,7 @@ class Load:
             await self._results.add({})
 
     async def _run_on_copy(self, upload: Upload) -> None:
-        """Apply a dump to a copy of the database, then restore the copy unless the database has
-        changed.
-        """
+        """Apply a dump to a copy, then restore the copy unless the database has changed."""
         scratch, database = self._scratch, self._options.database
         query = pb.QueryRequest(database=database, statement=pb.Statement(sql="SELECT 1"))
         version = (await self._run(READ, query)).version
@@ -306,9 +300,7 @@ def _steps(upload: Upload, *, itemized: bool) -> Iterator[Step]:
 
 
 def _for_replica(steps: Iterator[Step]) -> Iterator[Step]:
-    """Yield the steps unchanged; raise _NeedsCopy for one that enables writable_schema or is too
-    long.
-    """
+    """Yield the steps; raise _NeedsCopy for one that enables writable_schema or is too long."""
     for step in steps:
         if WRITABLE_SCHEMA.fullmatch(step.sql) or len(step.sql.encode()) > TEXT_BYTES_MAX:
             raise _NeedsCopy

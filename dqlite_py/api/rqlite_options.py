@@ -111,9 +111,7 @@ class Options:
 
 
 def _check_names(said: Mapping[str, str], supported: frozenset[str]) -> None:
-    """Reject every option that the endpoint does not implement, although rqlite ignores unknown
-    options.
-    """
+    """Reject every option that the endpoint does not implement; rqlite would ignore it."""
     if "db" in said:
         raise Refused(Code.INVALID_ARGUMENT, "a database is named by database=NAME, not db")
     for name in said:

@@ -80,9 +80,7 @@ class Scratch:
         file.flush()
 
     def require_space(self, size_bytes: int) -> int:
-        """Return the disk space usable for temporary files; raise Refused if it is less than
-        ``size_bytes``.
-        """
+        """Return the space usable for temporary files; raise Refused if below ``size_bytes``."""
         usable_bytes = temporary_room_bytes(OsDisk(), str(self._directory))
         if usable_bytes < size_bytes:
             raise Refused(Code.RESOURCE_EXHAUSTED, NO_SPACE)

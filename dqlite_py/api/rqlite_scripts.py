@@ -1,5 +1,4 @@
-"""Execution of scripts: requests with transaction control, or with several statements in one
-string.
+"""Execution of scripts: requests with transaction control or with multi-statement strings.
 
 Outside a transaction, statements use the same calls as in any other request. A transaction is one
 Transact call. Its results are buffered until it has ended, so that the response never reports
@@ -352,9 +351,7 @@ class Script:
 
     # --- results that are buffered until their transaction ends -----------------------------------
     def _hold(self, result: pb.Result) -> None:
-        """Remove the next step, which has succeeded, and buffer its result if the step ends a SQL
-        string.
-        """
+        """Remove the step that just succeeded, and buffer its result if it ends a SQL string."""
         step = self._steps.ready[0]
         self._string_changes = result.rows_affected or self._string_changes
         if step.is_last:
@@ -374,9 +371,7 @@ class Script:
         self._held.append(_Held(error, self._timed()))
 
     def _void_held(self) -> None:
-        """Replace the buffered results of a failed transaction with empty ones, since it changed
-        nothing.
-        """
+        """Empty the buffered results of a failed transaction, since it changed nothing."""
         self._replace_successes(pb.Result())
 
     def _fail_held(self, message: str) -> None:
@@ -436,9 +431,7 @@ def only_reads(steps: Iterable[Step], is_atomic: bool) -> bool:
 
 
 async def read_script(statements: Statements, results: Results, steps: Sequence[Step]) -> None:
-    """Run a read-only script on one snapshot, which gives any transaction in it the required
-    isolation.
-    """
+    """Run a read-only script on one snapshot, which also isolates any transaction in it."""
     began_s, nesting = time.perf_counter(), Nesting()
     queries = (step.statement() for step in steps if step.control is None)
     responses = iter(await statements.snapshot(queries))

@@ -56,9 +56,10 @@ class Run(Protocol):
 async def write_one(
     run: Run, options: Options, answer: Answer, said: Sequence[pb.Statement]
 ) -> Run | None:
-    """Run a single statement and tell what it has changed, in few steps: most requests are such.
+    """Fast path for the most common request, a single write: run it and send the response.
 
-    If there is more to tell, return a ``run`` whose next call brings what has come of it.
+    Returns None if the response was sent. Otherwise the write failed or returned rows, and the
+    result is a ``RouteCaller`` whose next call replays that outcome for the general path.
     """
     request = _request(said, options, options.connection)
     outcome: pb.ExecuteResponse | Refused
@@ -68,7 +69,8 @@ async def write_one(
         outcome = refused
     else:
         results = outcome.results
-        if len(results) == 1 and not (result := results[0]).columns:  # each look makes an object
+        # Each protobuf field access creates an object.
+        if len(results) == 1 and not (result := results[0]).columns:
             rowid, rows = result.last_insert_rowid, result.rows_affected
             changed = f'"last_insert_id":{rowid}' if rowid else ""
             if rows:
@@ -113,9 +115,7 @@ class Statements:
         self.connection.CopyFrom(options.connection)
 
     def count(self, statement: pb.Statement, result: pb.Result) -> None:
-        """Update last_insert_rowid(), changes() and total_changes() after a statement has
-        succeeded.
-        """
+        """Update last_insert_rowid(), changes() and total_changes() after a statement."""
         connection = self.connection
         connection.last_insert_rowid = result.last_insert_rowid
         connection.total_changes += result.total_changes
@@ -124,8 +124,7 @@ class Statements:
 
     # --- writing ----------------------------------------------------------------------------
     async def write(self, said: Sequence[pb.Statement]) -> None:
-        """Run statements that may write, as if each were its own transaction: a failure does not
-        stop the rest.
+        """Run writes as if each were its own transaction: one failure does not stop the rest.
 
         The statements go to the leader as one batch, which costs about as much as one statement. If
         one fails, the batch has no effect, and the statements before it are resent without it. More
@@ -241,9 +240,7 @@ class Statements:
             await self.write_together(said)
 
     async def read_and_write(self, said: Sequence[pb.Statement]) -> None:
-        """Run a mix of reads and writes in order: reads on this member, and writes in batches on
-        the leader.
-        """
+        """Run statements in order: reads on this member, and writes batched on the leader."""
         writes: list[pb.Statement] = []
         for at, one in enumerate(said):
             if at % STATEMENTS_AT_ONCE == 0:
@@ -383,7 +380,7 @@ async def create_database(run: Run, name: str) -> bool:
 
 
 def _until_alone(said: Sequence[pb.Statement]) -> Sequence[pb.Statement]:
-    """Return the leading statements that can share one call, which is at least the first statement."""
+    """Return the leading statements that can share one call; at least the first."""
     alone = (number for number, one in enumerate(said) if ALONE.match(one.sql))
     return said[: max(1, next(alone, len(said)))]
 
@@ -391,7 +388,7 @@ def _until_alone(said: Sequence[pb.Statement]) -> Sequence[pb.Statement]:
 def in_vain(
     request: pb.ExecuteRequest | pb.QueryRequest,
 ) -> pb.ExecuteResponse | pb.QueryResponse | None:
-    """Return the error response that an empty database would give to ``request``, or None. Blocks."""
+    """Return the error response of an empty database to ``request``, or None. Blocks."""
     said: Sequence[pb.Statement]
     if isinstance(request, pb.QueryRequest):
         if request.more:  # each query gets its own result

@@ -25,7 +25,7 @@ SETS_FOREIGN_KEYS: Final = statement_pattern(r"pragma\s+(?:main\s*\.\s*)?foreign
 
 
 class Step(NamedTuple):
-    """One statement of a script, with its parameters and its position in the client's SQL string."""
+    """One statement of a script, with its parameters."""
 
     sql: str
     is_last: bool
@@ -134,9 +134,7 @@ class Nesting:
         return self._began or bool(self._savepoints)
 
     def apply(self, control: Control) -> pb.StatementError | None:
-        """Apply a transaction control statement, or return SQLite's error for it and change
-        nothing.
-        """
+        """Apply a transaction control statement, or return SQLite's error if it is invalid."""
         verb = control.verb
         if verb == "BEGIN":
             if self.is_open:

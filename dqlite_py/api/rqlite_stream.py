@@ -58,7 +58,7 @@ class Stream:
 
 @asynccontextmanager
 async def opened(run: Run, path: str) -> AsyncIterator[Stream]:
-    """Start a bidirectional call of the route at ``path``, and end the call when the block is left."""
+    """Start a bidirectional call of the route at ``path``, and end it with the block."""
     stream, failure = Stream(), None
     async with asyncio.TaskGroup() as tasks:
         handler = tasks.create_task(stream.serve(run, path))

@@ -82,8 +82,7 @@ class ClientServer:
     async def start(
         self, endpoints: Sequence[Endpoint], tls: ssl.SSLContext | None, setting: str
     ) -> list[int]:
-        """Listen on every endpoint, and return the bound ports (which the system chooses for port
-        0).
+        """Listen on every endpoint, and return the port numbers that were bound.
 
         Secure endpoints use ``tls``. Raises StartRefused, naming the flag ``setting``, if an
         address cannot be bound.
@@ -167,8 +166,7 @@ class HttpServer:
     async def start(
         self, addresses: Sequence[str], owner: TaskStarter, tls: ssl.SSLContext | None = None
     ) -> list[int]:
-        """Listen on every ``host:port``, and return the bound ports (which the system chooses for
-        port 0).
+        """Listen on every ``host:port``, and return the port numbers that were bound.
 
         ``owner`` runs the connections' tasks, and ``tls`` encrypts the connections. The method may
         be called again for more addresses. Raises StartRefused if an address cannot be bound.
@@ -225,8 +223,9 @@ class HttpServer:
         return True
 
     def _made_room(self) -> bool:
-        """Close the oldest connection that never sent a request, or else the longest idle; return
-        whether one was closed.
+        """Close one idle connection, and return whether there was one.
+
+        The oldest connection that never sent a request goes first, then the longest idle.
         """
         quiet = next((one for one in self._open if not one.asked), None)
         idle = [(one.idle_since_s, one) for one in self._open if one.idle_since_s is not None]
@@ -255,9 +254,7 @@ def _place(address: str) -> tuple[str, int]:
 
 
 class _Counted(asyncio.Protocol):
-    """Passes a new connection to its HTTP protocol if the server admits it, and aborts it
-    otherwise.
-    """
+    """Passes a new connection to its HTTP protocol if the server admits it, else aborts it."""
 
     def __init__(self, server: HttpServer, protocol: Http1Protocol) -> None:
         self._server = server

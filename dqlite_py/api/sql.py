@@ -102,7 +102,7 @@ class _SqlCalls:
     async def transact(
         self, requests: AsyncIterator[pb.TransactRequest], send: Send, call: Call
     ) -> None:
-        """Respond to each request in order, until the transaction ends or the client disconnects."""
+        """Respond to each request in order, until the transaction ends or the client leaves."""
         conversation, database = self._service.conversation(), ""
 
         async def step(request: pb.TransactRequest, caller: Caller | None) -> pb.TransactResponse:

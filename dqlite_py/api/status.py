@@ -267,9 +267,7 @@ def status_of(error: BaseException) -> tuple[Code, str]:
 
 
 def in_go(code: Code) -> str:
-    """Return a status code's name as grpc-go and etcd's dashboards spell it: OK, NotFound,
-    Canceled.
-    """
+    """Return a status code's name as grpc-go and etcd's dashboards spell it, like NotFound."""
     if code is Code.CANCELLED:
         return "Canceled"
     return code.name if code is Code.OK else code.name.title().replace("_", "")

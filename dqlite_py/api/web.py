@@ -1,6 +1,4 @@
-"""Routing of the HTTP requests that are not gRPC: operator pages, the JSON gateway and SQL over
-HTTP.
-"""
+"""Routing of HTTP requests that are not gRPC: pages, the JSON gateway and SQL over HTTP."""
 
 from __future__ import annotations
 

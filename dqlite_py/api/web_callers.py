@@ -53,8 +53,7 @@ class WebCallers:
     def __init__(
         self, users: AuthService, origins: Collection[str], hosts: Collection[str] = ()
     ) -> None:
-        """``origins`` are the other sites whose pages may send requests; "*" allows only gateway
-        reads.
+        """``origins`` are the sites whose pages may send requests; "*" allows only gateway reads.
 
         ``hosts`` are this server's host names, in lower case.
         """
@@ -105,8 +104,7 @@ class WebCallers:
             self.refuse_foreign(request)
 
     def _may_be_led_here(self, request: WebRequest) -> bool:
-        """Return whether a browser may treat our response as coming from another site (DNS
-        rebinding).
+        """Return whether the request may come from a page that uses DNS rebinding.
 
         A browser normally names the requesting page's site in Origin or Sec-Fetch-Site, but not
         when a page reads from its own site without TLS. Such a request always has Accept-Language,
@@ -124,9 +122,7 @@ class WebCallers:
         return not self._is_ours(host) and origin not in self._origins
 
     def _is_ours(self, host: str) -> bool:
-        """Return whether ``host`` is an IP address or a configured name, which an attacker cannot
-        rebind.
-        """
+        """Return whether ``host`` is an IP address or a configured name of this server."""
         return host in self._hosts or _is_address(host)
 
     def _is_own(self, request: WebRequest, origin: str) -> bool:

@@ -1,1 +1,1 @@
-"""Who is in, and how they get in: bootstrap, tokens, joining."""
+"""Cluster formation and membership: bootstrap, joining, tokens, certificates and reset."""

@@ -1,4 +1,4 @@
-"""The members' side: who may join, how it is let in, and when it votes."""
+"""The cluster's side of joining: admitting servers as learners, and promoting them."""
 
 from __future__ import annotations
 
@@ -57,43 +57,46 @@ from dqlite_py.system import audit
 log = logging.getLogger(__name__)
 
 
-# --- the decision, from the member list alone -----------------------------------------------------
+# --- the admission decision, a pure function of the member list -----------------------------------
 @dataclass(frozen=True, slots=True)
 class Admit:
-    """Nobody is in the way: add a new member."""
+    """Admission decision: no member conflicts with the request, so add a new member."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """The member is in the list already and has never run: give it its id again."""
+    """Admission decision: the server is listed but has never served, so admit it again."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """The server may not join; ``reason`` is one line saying why and what to do."""
+    """Admission decision: the server may not join.
+
+    ``reason`` is one line with the cause and the remedy.
+    """
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Replace:
-    """Somebody in the way was let in and has never served: if it does not come, take its place."""
+    """Admission decision: replace a conflicting member that never served, if it is gone."""
 
     member: Member
-    reason: str  # why the server may not join if that one is there
+    reason: str  # the rejection to send if that member is alive
 
 
 Decision = Admit | Resume | Refuse | Replace
 
 
 def decide(members: Sequence[Member], request: JoinRequest) -> Decision:
-    """Return what to do with ``request`` given the applied ``members``.
+    """Decide how to handle a join request, given the applied member list.
 
-    A server that crashed before it stored the answer comes back with the same name and peer URLs,
-    and is let in again. One that has run must not come back without its data under its old id: it
-    has forgotten votes and entries that the others count on.
+    A server that crashed before it stored the response returns with the same name and peer URLs,
+    and is admitted again. A member that has served must not return under its old id without its
+    data, because it has forgotten votes and entries that other members rely on.
     """
     wanted = frozenset(request.peer_urls)
     for member in members:
@@ -116,17 +119,19 @@ def decide(members: Sequence[Member], request: JoinRequest) -> Decision:
 
 
 def has_run(member: Member) -> bool:
-    """Tell whether a member has ever served; it publishes its client URLs when it first does.
+    """Return whether a member has ever served.
 
-    A witness has none, and votes once it has been seen.
+    A server publishes its client URLs when it first does.
+
+    A witness has no client URLs; it counts as having served once it has been promoted to a voter.
     """
     return bool(member.client_urls) or (member.is_witness and not member.is_learner)
 
 
 def why_no_witness(members: Sequence[Member], older: Sequence[Member]) -> str:
-    """Return why a witness may not join, and what to do; empty if it may.
+    """Return why a witness may not join and what to do, or an empty string if it may join.
 
-    ``older`` are those who are not known to read that a member is a witness.
+    ``older`` are the members that are not known to support witnesses.
     """
     if older:
         names = ", ".join(one.name or f"{one.id:x}" for one in older)
@@ -148,9 +153,10 @@ def why_no_witness(members: Sequence[Member], older: Sequence[Member]) -> str:
 
 
 def _in_the_way(member: Member, reason: str) -> Refuse | Replace:
-    """Return what to do about a member with the joiner's name or address.
+    """Decide on a join request whose name or peer URL belongs to ``member``.
 
-    One that was let in and never came is most often the same server, before its flags were mended.
+    A member that was admitted but never started is usually the same server, before its flags were
+    corrected.
     """
     if has_run(member) or not member.let_in:
         return Refuse(reason)
@@ -167,11 +173,11 @@ def _known(member: Member) -> Resume | Refuse:
     return Resume(member)
 
 
-# --- servers that come to the client port ---------------------------------------------------------
+# --- joining through the client port --------------------------------------------------------------
 
 ADMIT_CALL = "cluster.admit"
 ADMIT_TIMEOUT_S = 10.0
-# What hinders a membership change for a while; any other refusal needs the operator.
+# Errors that block a membership change only temporarily. Any other error needs an operator.
 PASSING: dict[type[DqliteError], str] = {
     NoLeader: "the cluster has no leader",
     NotLeader: "leadership is moving",
@@ -185,9 +191,9 @@ PASSING: dict[type[DqliteError], str] = {
 
 
 class JoinService:
-    """Serves ``dqlite.v1.Join`` on any member; admission itself runs on the leader, one at a time.
+    """Serves ``dqlite.v1.Join`` on any member; the leader admits the servers one at a time.
 
-    ``random_bytes`` must be fit for secrets (``secrets.token_bytes``).
+    ``random_bytes`` must be cryptographically secure (``secrets.token_bytes``).
     """
 
     def __init__(
@@ -203,13 +209,13 @@ class JoinService:
         self._random_bytes = random_bytes
         self._pending = PendingChallenges()
         self._admitting = asyncio.Lock()
-        self._let_in_s: dict[int, float] = {}  # when this leader let in whom, while they are there
+        self._let_in_s: dict[int, float] = {}  # by member id, when this leader admitted it
         replica.register_call(ADMIT_CALL, self._on_admit)
 
     async def challenge(
         self, request: join_pb2.ChallengeRequest, _call: object = None
     ) -> join_pb2.ChallengeResponse:
-        """Answer a challenge; raise AuthenticationFailed for an unknown token or version."""
+        """Respond to a challenge; raise AuthenticationFailed for an unknown token or version."""
         if request.version != VERSION:
             raise AuthenticationFailed(detail=f"join protocol {request.version} is not known here")
         token = next((one for one in self._token.accepted if one.id == request.token_id), None)
@@ -232,10 +238,10 @@ class JoinService:
     async def redeem(
         self, request: join_pb2.RedeemRequest, _call: object = None
     ) -> join_pb2.RedeemResponse:
-        """Make the joiner a learner, or say why not, under proof.
+        """Verify the joiner's proof, then add it as a learner or refuse it.
 
-        The answer leaves after the membership change is committed. Raises AuthenticationFailed when
-        the joiner does not prove that it knows the token.
+        The response is sent after the membership change is committed. Raises AuthenticationFailed
+        if the joiner does not prove that it knows the token.
         """
         nonces = Nonces(request.client_nonce, request.server_nonce)
         asked = JoinRequest(request.name, tuple(request.peer_urls), tuple(request.client_urls))
@@ -263,7 +269,7 @@ class JoinService:
         return prover(token, self._replica.cluster_id, self._replica.member_id)
 
     def _proven(self, nonces: Nonces, asked: JoinRequest, proof: bytes) -> Prover:
-        """Return the prover of the token that the joiner has; raise AuthenticationFailed."""
+        """Return the prover of the token that the joiner used; raise AuthenticationFailed."""
         newest, *former = map(self._prover, self._token.accepted)
         for one in former:
             with suppress(AuthenticationFailed):
@@ -273,12 +279,12 @@ class JoinService:
         return newest
 
     async def admit(self, asked: JoinRequest) -> JoinAnswer:
-        """Let the leader decide on a server that has proven itself; return what it answers."""
+        """Request the admission of an authenticated server, and return the leader's decision."""
         if malformed := check_shape(asked):
             return self._refused(malformed, retry=False)
         if asked.is_witness and (older := self._replica.members_before(FeatureVersion.WITNESSES)):
-            # Here already: an older leader would take it for a server. Who has not been heard yet
-            # may be of this version.
+            # Checked before forwarding, because an older leader would admit the witness as a
+            # server. A retry may succeed: a member whose version is not known yet may be current.
             return self._refused(why_no_witness((), older), retry=True)
         if (partner := self._awaited_partner(asked)) is not None:
             members = tuple(self._replica.members())
@@ -288,7 +294,7 @@ class JoinService:
             data = await self._replica.call_leader(ADMIT_CALL, payload, ADMIT_TIMEOUT_S)
         except (RequestRefused, OutcomeUnknown) as error:
             if isinstance(error, OutcomeUnknown):
-                # May be asked again all the same: admission is idempotent.
+                # A retry is safe, because admission is idempotent.
                 return self._refused(f"no answer from the leader: {error}", retry=True)
             passing = PASSING.get(type(error))
             return self._refused(passing or str(error), retry=passing is not None)
@@ -302,10 +308,11 @@ class JoinService:
         )
 
     def _awaited_partner(self, asked: JoinRequest) -> Member | None:
-        """Return the second of two voters if it has never run, and ``asked`` is it.
+        """Return the other of two voters, if it is the requester and has never served.
 
-        Nothing can be committed without it, so the leader could not say that it may come. Nor has
-        anything been without this member: it will lead, and nobody's vote can have been forgotten.
+        Nothing can commit without that voter, so no leader could admit it. Admitting it here is
+        safe: nothing has committed without this member either, so this member will lead, and no
+        vote can have been lost.
         """
         members, own = self._replica.members(), self._replica.member_id
         others = [one for one in members if not one.is_learner and one.id != own]
@@ -318,7 +325,10 @@ class JoinService:
         return JoinAnswer(self._replica.cluster_id, 0, (), reason, retry)
 
     async def _on_admit(self, payload: bytes) -> bytes:
-        """(leader) Decide and add; two joiners with one name must not overtake each other."""
+        """Handle an admission request on the leader.
+
+        A lock keeps two joiners with one name from racing.
+        """
         if not self._replica.is_leader:
             raise NotLeader
         name, peer_urls, client_urls = msgpack.unpackb(payload)
@@ -349,7 +359,7 @@ class JoinService:
             return _packed(member_id, members, "")
 
     def _warn_of_idle_witness(self) -> None:
-        """Say so when one more server has made the witness useless."""
+        """Log a warning if the number of servers is now odd, which makes the witness useless."""
         members = self._replica.members()
         witness = next((one for one in members if one.is_witness), None)
         if witness is not None and len(members) % 2 == 0:
@@ -359,9 +369,10 @@ class JoinService:
             )
 
     async def _is_lost(self, member: Member) -> bool:
-        """Tell whether a member that never served is not there.
+        """Return whether a member that was admitted but never served does not respond to a ping.
 
-        Raises ConfChangeInProgress while it may be on its way: the joiner asks again.
+        Raises ConfChangeInProgress if it was admitted so recently that it may still be starting;
+        the joiner then retries.
         """
         if await gives_sign(self._replica, member.id):
             return False
@@ -370,15 +381,16 @@ class JoinService:
         return True
 
     async def _resume(self, member: Member, asked: JoinRequest) -> int:
-        """Return the id of a member that has never served, or of one in its place.
+        """Return the id for a server that matches a member that has never served.
 
-        Who has a name has been let in before. It may have stored entries that the leader counts on,
-        and have lost them with its disk; so its id is not given away again.
+        A member with a name was admitted before. It may have stored entries that the leader relies
+        on, and then lost them with its disk. Such a member is therefore replaced by one with a new
+        id.
         """
         member_id = member.id
         if member.name:
             await self._replica.remove_member(member.id)
-            # What is added without a name stays a learner, if that is what was wanted.
+            # A learner that is added without a name is not promoted automatically.
             name = "" if member.stays_learner else asked.name
             member_id = await self._add(asked, name)
         if member.stays_learner or not member.name:
@@ -406,17 +418,18 @@ def _packed(
     return data
 
 
-# --- servers without data, on the peer port -------------------------------------------------------
+# --- joining through the peer port ----------------------------------------------------------------
 
 
 class VisitService:
-    """Answers the visitors of one member, on its peer port.
+    """Serves peer probes on a running member's peer port, for servers that have no data yet.
 
     Args:
-        origin: how the cluster began, if this member knows it.
-        by_certificate: whether whoever reaches the peer port has shown a certificate of the peers'
-            authority; it lets in without the token if the cluster was founded so.
-        random_bytes: fit for secrets.
+        origin: how the cluster was created, if this member knows.
+        by_certificate: whether every connection to the peer port has presented a certificate
+            of the peer CA. If the cluster was created without a given token, that certificate
+            is enough to join.
+        random_bytes: must be cryptographically secure.
     """
 
     def __init__(
@@ -440,11 +453,12 @@ class VisitService:
         replica.serve_visits(self.serve)
 
     async def serve(self, stream: Stream, first: bytes) -> None:
-        """Serve one visit; see ``transport.contract.Visits``."""
+        """Serve one peer probe, whose first frame is ``first``. The peer transport calls this."""
         await receive(stream, first, self._keys, self._random_bytes, self._answer)
 
     async def _answer(self, key: Key, request: list[Any]) -> list[Any]:
-        # Inside a connection that certificates protect; whoever has the token need not be told.
+        # A server that authenticated by certificate needs the token, and TLS protects it in
+        # transit.
         token = self._token.text if key is CERTIFICATES else ""
         match request:
             case [str(wish), values] if wish == ASK:
@@ -470,7 +484,7 @@ class VisitService:
     async def _enter(self, visitor: Newcomer, token: str) -> list[Any]:
         asked = JoinRequest(visitor.name, visitor.peer_urls, visitor.client_urls)
         answer = await self._joins.admit(asked)
-        if not answer.retry:  # it asks again soon, and says for what it waits
+        if not answer.retry:  # the joiner logs a temporary rejection itself
             log.info(
                 "visitor asked to be let in",
                 extra={
@@ -492,26 +506,26 @@ class VisitService:
         ]
 
 
-# --- the leader's care of newcomers ---------------------------------------------------------------
+# --- promotion of learners by the leader ----------------------------------------------------------
 
 RETRY_S = 0.5
-GIVEN_UP_AFTER_S = 300.0  # without a sign of life; as long as k3s waits
-STEADY_S = 5.0  # etcd adds no member either before all have been connected for so long
+GIVEN_UP_AFTER_S = 300.0  # without a reply to a ping; k3s waits as long
+STEADY_S = 5.0  # etcd also requires 5 s of connectivity before it adds a member
 SIGN_CALL = "cluster.sign-of-life"
 SIGN_TIMEOUT_S = 1.0
 
 
 async def _give_sign(_payload: bytes) -> bytes:
-    """Answer who asks whether this member is there."""
+    """Reply to the leader's liveness check."""
     return b""
 
 
 async def gives_sign(replica: ReplicaPort, member_id: int) -> bool:
-    """Tell whether a member is there, served or not."""
+    """Return whether a member responds on its peer port, whether or not it serves clients yet."""
     try:
         await replica.call_member(member_id, SIGN_CALL, b"", SIGN_TIMEOUT_S)
     except PeerFailed:
-        return True  # a member of an earlier version answers that it does not know the call
+        return True  # an earlier version replies that it does not know the call
     except (RequestRefused, OutcomeUnknown):
         return False
     return True
@@ -519,22 +533,26 @@ async def gives_sign(replica: ReplicaPort, member_id: int) -> bool:
 
 @dataclass(slots=True)
 class _Newcomer:
-    """What this leader has seen of a learner that is to vote; times are the event loop's."""
+    """The leader's observations of a learner that is due for promotion.
 
-    heard_s: float  # the last sign of life; before the first, since when it is looked for
-    missed_s: float = -math.inf  # when it did not answer although it had served before
-    told: str = ""  # why it does not vote yet, as it was last logged
+    Times are on the event loop's clock.
+    """
+
+    heard_s: float  # the last reply to a ping, or else when pinging began
+    missed_s: float = -math.inf  # the last missed ping since it first served
+    told: str = ""  # why it is not promoted yet, as last logged
 
 
 class Promoter:
-    """Promotes learners while this member leads; ``run`` is its only task.
+    """Promotes learners to voters while this member is the leader. ``run`` is its only task.
 
-    A learner that has not published its client URLs has not served yet and is left alone: were it
-    promoted before it started, it would count for the quorum without being there. If it was let in
-    to join and gives no sign of life for ``given_up_after_s``, it is removed; what an operator
-    added stays. One that was away has to be there for a while before it votes, because with few
-    voters writes would stand still each time that it goes. A learner that was asked for as such is
-    for the operator to promote.
+    - A learner that has not published its client URLs has not served yet and is not promoted,
+      because it would count towards the quorum without running.
+    - If such a learner was admitted through a join and misses all pings for ``abandoned_after_s``,
+      it is removed. A member that an operator added is never removed.
+    - A learner that was unreachable must be stable for a while first, because in a small cluster
+      writes would stall whenever it drops out.
+    - A member that was explicitly added as a learner is left for the operator to promote.
     """
 
     def __init__(
@@ -552,17 +570,17 @@ class Promoter:
         replica.add_leadership_listener(self)
 
     def leadership_started(self, term: int) -> None:
-        """Begin to look for learners."""
+        """Start checking learners, discarding the observations of earlier terms."""
         del term
         self._newcomers.clear()
         self._leading.set()
 
     def leadership_stopped(self) -> None:
-        """Stop looking for learners."""
+        """Stop checking learners."""
         self._leading.clear()
 
     async def run(self) -> None:
-        """Promote for ever; ends by cancellation."""
+        """Check the learners periodically while this member is the leader, until cancelled."""
         while True:
             await self._leading.wait()
             await self.promote_ready()
@@ -570,14 +588,15 @@ class Promoter:
             await asyncio.sleep(until_next(now_s, self._retry_s))
 
     async def promote_ready(self) -> None:
-        """Look once after each learner that is to vote: promote it if it is ready."""
+        """Check each learner that is due for promotion once, and promote those that are ready."""
         now_s = asyncio.get_running_loop().time()
         learners = [m for m in self._replica.members() if m.is_learner and not m.stays_learner]
         known = self._newcomers
         self._newcomers = {m.id: known.get(m.id) or _Newcomer(now_s) for m in learners}
-        if not learners:  # as nearly always
+        if not learners:  # the common case
             return
-        async with asyncio.TaskGroup() as tasks:  # one that does not answer holds up no other
+        # An unresponsive learner must not delay the others.
+        async with asyncio.TaskGroup() as tasks:
             for member in learners:
                 tasks.create_task(self._look_after(member, self._newcomers[member.id]))
 
@@ -605,13 +624,13 @@ class Promoter:
         newcomer.told = waits_for
 
     async def _promote(self, member: Member) -> str:
-        """Make the learner a voter; return what hinders it."""
+        """Promote the learner. Return the reason if that fails, and an empty string otherwise."""
         try:
             await self._replica.promote_member(member.id)
         except LearnerNotReady:
             return "it has not caught up"
         except (RequestRefused, OutcomeUnknown) as error:
-            # Looked at again in the next round, on whichever member leads then.
+            # Retried in the next round, by whichever member is the leader then.
             return str(error)
         log.info("learner promoted", extra={"learner": f"{member.id:x}"})
         audit.write("member.promote", member=f"{member.id:x}")

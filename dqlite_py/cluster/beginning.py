@@ -1,12 +1,13 @@
-"""What a new member begins with, and the small files about it in the data directory.
+"""The initial state of a new member, and the small bootstrap files in its data directory.
 
-They lie beside the identity, each with a checksum. Members of before there were such files do
-without them and leave them alone.
+The files are stored next to the identity, each with a checksum. Earlier releases ignore them.
 
-- `mark.json`: a server without data that was told whom it belongs with; tells its disk from a new
-  one.
-- `origin.json`: a member whose cluster has one; lets a founding member that was late begin.
-- `missed.json`: a server that was about to found a second cluster; keeps it from that for good.
+- `mark.json` holds a random disk id. A server without data writes it before it contacts the other
+  listed servers, so that they can distinguish its disk from a replacement.
+- `origin.json` describes how the cluster was created, so that a founding member that starts late
+  can get its initial state.
+- `missed.json` records that an existing cluster expects a member at this address. It permanently
+  keeps the server from creating a second cluster.
 """
 
 from __future__ import annotations
@@ -36,26 +37,26 @@ MARK_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """The founding of a cluster; every member that has it has the same."""
+    """The record of how a cluster was created. It is identical on all members that have it."""
 
     cluster_id: int
     members: tuple[Member, ...]  # the founding members, all voters, ordered by id
-    marks: Mapping[int, bytes] = field(default_factory=dict)  # of their disks, by id
-    by_certificate: bool = False  # a certificate of the peers' authority lets in, without the token
+    marks: Mapping[int, bytes] = field(default_factory=dict)  # by member id
+    by_certificate: bool = False  # a certificate of the peer CA can replace the token
 
     def place_of(self, mark: bytes) -> Member | None:
-        """Return the founding member on whose disk ``mark`` was when the cluster was founded."""
+        """Return the founding member that had this disk id, or None."""
         return next((one for one in self.members if self.marks.get(one.id) == mark), None)
 
     def to_list(self) -> list[Any]:
-        """Return plain values that msgpack and JSON can carry."""
+        """Return the record as plain values for msgpack or JSON."""
         marks = [[f"{one:x}", mark.hex()] for one, mark in sorted(self.marks.items())]
         members = [plain_record(one) for one in self.members]
         return [self.cluster_id, members, marks, self.by_certificate]
 
     @classmethod
     def from_list(cls, values: list[Any]) -> Origin:
-        """Inverse of ``to_list``; raises ValueError or TypeError for anything else."""
+        """Inverse of ``to_list``. Raises ValueError or TypeError for malformed input."""
         cluster_id, members, marks, by_certificate = values
         return cls(
             int(cluster_id),
@@ -67,15 +68,18 @@ class Origin:
 
 @dataclass(frozen=True, slots=True)
 class Missed:
-    """A member of some cluster whose address this server has, and whose data it has not."""
+    """A member that a cluster expects at this server's address, but whose data is not here."""
 
     cluster_id: int
     member_id: int
-    others: tuple[tuple[str, ...], ...] = ()  # peer URLs of proven members that looked for it
+    others: tuple[tuple[str, ...], ...] = ()  # peer URLs of the authenticated members that dialled
 
 
 def ensure_mark(datadir: DataDir, random_bytes: Callable[[int], bytes]) -> bytes:
-    """Return the mark of this disk; durable on return, and so before anybody hears of it."""
+    """Return this data directory's random disk id, creating it if necessary.
+
+    The id is durable on return.
+    """
     found = datadir.load_document(MARK_FILE)
     if found is not None:
         return bytes(_read(datadir, MARK_FILE, lambda: bytes.fromhex(found["mark"])))
@@ -85,7 +89,10 @@ def ensure_mark(datadir: DataDir, random_bytes: Callable[[int], bytes]) -> bytes
 
 
 def load_origin(datadir: DataDir) -> Origin | None:
-    """Return how this member's cluster began, if it knows. Raises CorruptFile and its kin."""
+    """Return the record of how this member's cluster was created, or None.
+
+    Raises CorruptFile or DiskFailed.
+    """
     found = datadir.load_document(ORIGIN_FILE)
     if found is None:
         return None
@@ -94,7 +101,7 @@ def load_origin(datadir: DataDir) -> Origin | None:
 
 
 def store_origin(datadir: DataDir, origin: Origin | None) -> None:
-    """Keep ``origin``, or make sure that none is kept; durable on return."""
+    """Store ``origin`` durably, or remove the stored record if ``origin`` is None."""
     if origin is None:
         datadir.remove_document(ORIGIN_FILE)
     else:
@@ -102,7 +109,7 @@ def store_origin(datadir: DataDir, origin: Origin | None) -> None:
 
 
 def load_missed(datadir: DataDir) -> Missed | None:
-    """Return the note that keeps this server from founding a cluster, if there is one."""
+    """Return the record that keeps this server from creating a cluster, or None."""
     found = datadir.load_document(MISSED_FILE)
     if found is None:
         return None
@@ -119,7 +126,7 @@ def load_missed(datadir: DataDir) -> Missed | None:
 
 
 def store_missed(datadir: DataDir, missed: Missed) -> None:
-    """Leave the note; durable on return."""
+    """Durably record that an existing cluster expects a member at this server's address."""
     fields = {
         "cluster_id": f"{missed.cluster_id:x}",
         "member_id": f"{missed.member_id:x}",
@@ -129,16 +136,17 @@ def store_missed(datadir: DataDir, missed: Missed) -> None:
 
 
 def forget_the_way(datadir: DataDir) -> None:
-    """Remove what only a server without data needs; this one has become a member.
+    """Remove the files that only a server without data needs, now that this server is a member.
 
-    Ordering: before the member runs, because from then on its disk is not that of a newcomer.
+    Ordering: call this before the member runs, because a disk that has been used must never pass
+    for an empty one.
     """
     for name in (MARK_FILE, MISSED_FILE):
         datadir.remove_document(name)
 
 
 def is_known(datadir: DataDir) -> bool:
-    """Tell whether the directory has a note that must outlive a start that failed."""
+    """Return whether the data directory has a bootstrap file that must survive a failed start."""
     return any(datadir.has_document(name) for name in (MARK_FILE, MISSED_FILE))
 
 
@@ -149,19 +157,22 @@ def _read(datadir: DataDir, name: str, parse: Callable[[], Any]) -> Any:
         raise CorruptFile(path=f"{datadir.path}/{name}", detail="its content is wrong") from error
 
 
-# --- the first state ------------------------------------------------------------------------------
+# --- the initial state ----------------------------------------------------------------------------
 @dataclass(frozen=True, slots=True)
 class Beginning:
-    """What a server without data becomes: a member that has never run."""
+    """Everything that a server without data must store to become a member."""
 
     identity: Identity
     manifest: Manifest
     token: Token
-    origin: Origin | None  # None: the members do not know it
+    origin: Origin | None  # None if the existing members do not have it
 
 
 def founding_member(own: Member, origin: Origin, token: Token) -> Beginning:
-    """Return the beginning of a founding member; all of one cluster start with the same state."""
+    """Return the initial state of a founding member.
+
+    All founding members start from the same manifest.
+    """
     first, *_ = members = sorted(origin.members, key=lambda one: one.id)
     alone = bootstrap_manifest(origin.cluster_id, first)
     catalog = replace(catalogs.decode(alone.payload), members=tuple(members))
@@ -176,7 +187,7 @@ def founding_member(own: Member, origin: Origin, token: Token) -> Beginning:
 def joining_member(
     identity: Identity, members: Sequence[Member], token: Token, origin: Origin | None = None
 ) -> Beginning:
-    """Return the beginning of a member that was let in: nothing but the addresses of the others."""
+    """Return an admitted member's initial state, which has only the members' addresses."""
     manifest = joining_manifest(identity.cluster_id, tuple(members))
     return Beginning(identity, manifest, token, origin)
 
@@ -184,14 +195,14 @@ def joining_member(
 def store(
     datadir: DataDir, disk: Disk, beginning: Beginning, limits: StorageLimits | None = None
 ) -> None:
-    """Make the directory that of the new member; blocks.
+    """Write a new member's initial state to its data directory. Blocks, and raises DiskFailed.
 
-    Ordering: everything is durable before the identity, so that a start that was cut short begins
-    again from nothing; the newcomer's mark goes last, before the member runs. Raises DiskFailed.
+    Ordering: everything else is durable before the identity, so that an interrupted start begins
+    again from scratch. The disk id is removed last, before the member runs.
     """
     manifest = beginning.manifest
     try:
-        disk.rmtree(datadir.raft_path)  # what a start that was cut short may have left
+        disk.rmtree(datadir.raft_path)  # left over from an interrupted start
         disk.rmtree(datadir.databases_path)
         disk.mkdir(datadir.generation_path(manifest.generation))
     except OSError as error:

@@ -21,7 +21,10 @@ USER_UNIT: Final = "dqlite-py user"  # peer ports refuse this one
 
 
 def is_managed_name(common_name: str) -> bool:
-    """Tell whether this program created the CA. It never hands out the key of any other CA."""
+    """Return whether this program created the CA with this name.
+
+    The program never sends the key of any other CA to another machine.
+    """
     return common_name == DERIVED_CA_NAME or common_name.startswith(RANDOM_CA_PREFIX)
 
 
@@ -34,13 +37,13 @@ def common_names(path: str) -> list[str]:
 
 
 def is_managed(ca_path: str) -> bool:
-    """Tell whether a file is readable and holds only CAs that this program created."""
+    """Return whether a file is readable and holds only CAs that this program created."""
     names = common_names(ca_path)
     return 0 < len(names) <= len(CA_KEY_FILES) and all(map(is_managed_name, names))
 
 
 def is_witness_certificate(path: str) -> bool:
-    """Tell whether the certificate in a file was issued for a witness."""
+    """Return whether the certificate in a file was issued for a witness."""
     try:
         return WITNESS_UNIT.encode() in der.read_certificate(pem.certificates(path)[0].der).subject
     except ValueError:

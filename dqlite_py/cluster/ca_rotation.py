@@ -1,13 +1,14 @@
-"""Replaces a cluster's CA in three steps, each of which runs on every machine.
+"""Rotation of a cluster's CA in three steps, each of which runs on every machine.
 
-| step | this machine afterwards | precondition on every member |
-|---|---|---|
-| trust | trusts the old and the new CA | none has an unfinished earlier rotation |
-| reissue | presents certificates of the new CA | trusts the new CA |
-| finish | trusts only the new CA | presents certificates of the new CA |
+- trust: the machine trusts both the old and the new CA. This requires that no member has an
+  unfinished earlier rotation.
+- reissue: the machine presents certificates of the new CA. This requires that every member trusts
+  the new CA.
+- finish: the machine trusts only the new CA. This requires that every member presents certificates
+  of the new CA.
 
-Any two members therefore trust each other at all times. The files are the only state, so a step
-can be repeated, and neither a leader nor a quorum is involved.
+Any two members therefore trust each other at all times. The files are the only state, so a step can
+be repeated, and neither a leader nor a quorum is involved.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ REMEDIES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """The responses and failures of all members, by member name."""
+    """The CA status of every member, or the error from querying it, by member name."""
 
     statuses: dict[str, MemberStatus]
     failures: dict[str, EnrollmentFailed]
@@ -97,7 +98,7 @@ def _query_listed(token: Token, member: ListedMember) -> MemberStatus | Enrollme
 
 
 class Rotation:
-    """The steps on one machine. Each returns the survey that allowed it.
+    """Runs the steps of a CA rotation on one machine. Each step returns the survey that allowed it.
 
     The caller holds the directory's lock. A step raises StartRefused or EnrollmentFailed if it is
     not safe yet, and OSError if a file cannot be written.
@@ -190,7 +191,7 @@ class Rotation:
         if not all(directory.is_issued_by(name, new) for name in own):
             raise _not_yet("this machine does not use the new CA", REISSUE, "this machine")
         if len(directory.cas()) > 1:
-            if self._witness:  # earlier releases gave it these
+            if self._witness:  # earlier releases gave a witness these files
                 directory.remove(*CA_KEY_FILES, f"{CLIENT}.crt", f"{CLIENT}.key")
             directory.drop_old_ca()
         return members

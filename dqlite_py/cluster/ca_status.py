@@ -1,4 +1,4 @@
-"""Queries members for their CAs, and obtains CA keys or a witness's certificates from them."""
+"""Enrollment requests that fetch a member's CA status, CA keys, or a certificate for a witness."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class ListedMember:
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """A member's response to a status request."""
+    """A member's enrollment status: its CAs, its token state and its member list."""
 
     url: str
     member_id: int  # 0 while the server is not a member yet
@@ -64,9 +64,9 @@ def query(url: str, token: Token) -> MemberStatus:
 
 
 def first_result(urls: Iterable[str], request: Callable[[str], T]) -> T:
-    """Return the result from the first URL that has one.
+    """Call ``request`` with each URL in turn, and return the first successful result.
 
-    Raises the EnrollmentFailed of a URL that responded, or else that of the first URL.
+    If all fail, raises the EnrollmentFailed of a URL that responded, or else that of the first URL.
     """
     failures = []
     for url in urls:
@@ -87,7 +87,10 @@ def fetch_keys(
 
 
 def remote_signer(urls: Sequence[str], token: Token, ca: x509.Certificate) -> Sign:
-    """Return a function that has a server sign for a witness; it raises EnrollmentFailed."""
+    """Return a function that gets a witness's certificate signed by a server.
+
+    That function raises EnrollmentFailed.
+    """
     return lambda profile, key: first_result(
         urls, lambda url: key_transfer.fetch_witness_certificate(url, token, ca, profile, key)
     )

@@ -1,4 +1,4 @@
-"""One machine's certificate directory: the trusted CAs, their keys, and the machine's own pairs."""
+"""One machine's certificate directory: the trusted CAs, their keys, and its own key pairs."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def require_long(token: Token) -> None:
 
 
 def machine_profiles(hosts: Sequence[str], *, witness: bool) -> dict[str, Profile]:
-    """Return the pairs that a server or a witness needs, by file name."""
+    """Return the certificate profiles that a server or a witness needs, by key pair name."""
     if witness:
         return dict.fromkeys((SERVER, PEER), signing.witness_profile(hosts))
     return {
@@ -72,10 +72,10 @@ def machine_profiles(hosts: Sequence[str], *, witness: bool) -> dict[str, Profil
 
 
 class CertificateDirectory:
-    """Reads and writes the files of one machine. Writes are durable and raise OSError.
+    """Reads and writes one machine's certificates and keys. Writes are durable and raise OSError.
 
-    A replaced file keeps its owner and mode. ``owner_uid`` gets the new files that the server
-    reads; by default it is the owner of the peer key.
+    A replaced file keeps its owner and mode. New files that the server reads are given to
+    ``owner_uid``, by default the owner of the peer key.
     """
 
     def __init__(self, folder: str, owner_uid: int | None = None) -> None:
@@ -87,17 +87,17 @@ class CertificateDirectory:
         return os.path.join(self.folder, name)
 
     def has(self, name: str) -> bool:
-        """Tell whether a file exists."""
+        """Return whether the directory contains a file with this name."""
         return os.path.exists(self.path(name))
 
     @property
     def is_managed(self) -> bool:
-        """Whether this program created the CAs."""
+        """Whether this program created the trusted CAs."""
         return is_managed(self.path(CA_FILE))
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Exclude other writers, and complete a write that was interrupted between two renames."""
+        """Lock the directory against other writers, and complete any interrupted write."""
         descriptor = os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY)
         try:
             try:
@@ -149,18 +149,21 @@ class CertificateDirectory:
         return Ca(certificate, key)
 
     def store_cas(self, cas: Sequence[x509.Certificate], keys: Sequence[PrivateKey]) -> None:
-        """Trust exactly ``cas``. ``keys`` are theirs, in the same order, or empty on a witness."""
+        """Trust exactly ``cas``.
+
+        ``keys`` are their private keys in the same order, or empty on a witness.
+        """
         files = {name: key_pem(key) for name, key in zip(CA_KEY_FILES, keys, strict=False)}
         self._write({**files, CA_FILE: to_pem(*cas)})
         self.remove(*CA_KEY_FILES[len(keys) :])
 
     def add_ca(self, ca: x509.Certificate, key: PrivateKey | None) -> None:
-        """Trust ``ca`` beside the oldest CA."""
+        """Trust ``ca`` in addition to the oldest CA, and store its key if one is given."""
         files = {} if key is None else {CA_KEY_FILES[1]: key_pem(key)}
         self._write({**files, CA_FILE: to_pem(self.cas()[0], ca)})
 
     def drop_new_ca(self) -> None:
-        """Undo `add_ca`."""
+        """Stop trusting the CA that `add_ca` added, and delete its key."""
         self._write({CA_FILE: to_pem(self.cas()[0])})
         self.remove(CA_KEY_FILES[1])
 
@@ -179,12 +182,12 @@ class CertificateDirectory:
             return None
 
     def is_issued_by(self, name: str, ca: x509.Certificate) -> bool:
-        """Tell whether ``ca`` signed the certificate of a pair."""
+        """Return whether ``ca`` signed the certificate of the key pair ``name``."""
         certificate = self.certificate(f"{name}.crt")
         return certificate is not None and is_signed_by(certificate, ca)
 
     def hosts(self, name: str) -> tuple[str, ...]:
-        """Return the names and addresses in the certificate of a pair; empty if there is none."""
+        """Return the host names and addresses in a key pair's certificate; empty if it has none."""
         certificate = self.certificate(f"{name}.crt")
         for extension in () if certificate is None else certificate.extensions:
             if isinstance(extension.value, x509.SubjectAlternativeName):
@@ -192,7 +195,7 @@ class CertificateDirectory:
         return ()
 
     def renew(self, profiles: Mapping[str, Profile], ca: x509.Certificate, sign: Sign) -> list[str]:
-        """Replace each pair that ``ca`` did not sign, lacks a host or expires within a year.
+        """Replace each key pair that ``ca`` did not sign, lacks a host or expires in a year.
 
         Every new certificate has a new key. Returns the names of the replaced pairs.
         """

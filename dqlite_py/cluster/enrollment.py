@@ -38,7 +38,7 @@ STATUS, CA_KEYS, SIGN_WITNESS, AUDIT = "status", "ca-keys", "sign-witness", "aud
 
 
 class Failure(Enum):
-    """Why a request had no result."""
+    """The reason why an enrollment request failed."""
 
     UNREACHABLE = "unreachable"
     UNSUPPORTED = "unsupported"  # an earlier release, no TLS, or the operator's own certificates
@@ -47,7 +47,7 @@ class Failure(Enum):
 
 
 class EnrollmentFailed(Exception):
-    """A request had no result; the text names the URL and the cause."""
+    """An enrollment request failed. The message names the URL and the cause."""
 
     def __init__(self, url: str, failure: Failure, detail: str) -> None:
         super().__init__(f"{url}: {detail}")
@@ -57,7 +57,7 @@ class EnrollmentFailed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One message whose HMAC has not been verified."""
+    """One enrollment message with its HMAC, which has not been verified."""
 
     mac: bytes
     body: bytes
@@ -68,7 +68,10 @@ class Frame:
 
     @classmethod
     def decode(cls, received: bytes) -> Frame | None:
-        """Return the message, or None if it is incomplete. Raises ValueError if it is none."""
+        """Parse a message; return None if it is incomplete.
+
+        Raises ValueError if the bytes are not a message.
+        """
         if not PREFIX.startswith(received[: len(PREFIX)]):
             raise ValueError("not an enrollment message")
         if len(received) < _HEADER_BYTES:
@@ -86,18 +89,18 @@ REJECTION: Final = Frame(bytes(_MAC_BYTES), b"")
 
 
 def request_frame(token: Token, fields: Mapping[str, Any]) -> Frame:
-    """Return a request with a new nonce."""
+    """Return an authenticated request frame with ``fields`` and a new nonce."""
     body = json.dumps({**fields, "nonce": secrets.token_hex(32)}).encode()
     return Frame(_mac(token, _REQUEST_LABEL, body), body)
 
 
 def is_authentic(token: Token, request: Frame) -> bool:
-    """Tell whether the sender of a request knows the token."""
+    """Return whether a request's HMAC proves that its sender knows the token."""
     return hmac.compare_digest(request.mac, _mac(token, _REQUEST_LABEL, request.body))
 
 
 def response_frame(token: Token, request: Frame, fields: Mapping[str, Any]) -> Frame:
-    """Return the response to ``request``."""
+    """Return a response frame with ``fields``, whose HMAC binds it to ``request``."""
     body = json.dumps(fields).encode()
     return Frame(_mac(token, _RESPONSE_LABEL + request.mac, body), body)
 

@@ -18,7 +18,8 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.system.audit import WINDOW_S, AuditLog, Outcome
 from dqlite_py.system.tls import der, pem
 
-# Commands that run beside the server report these events, with these fields, for its audit log.
+# Commands that run on the server's machine report these events, with these fields, to its audit
+# log.
 REPORTED_EVENTS: Final = {
     "certificate.issue": ("target_user", "serial", "expires"),
     "certificate.rotate-ca": ("step", "ca"),
@@ -36,10 +37,12 @@ class MemberView:
 
 
 class EnrollmentService:
-    """Serves requests that prove the member's newest token. A former token proves nothing here.
+    """Serves enrollment requests that prove the member's newest token.
 
-    The server sets ``token`` and ``view`` as soon as it has them. ``refreshers`` run before each
-    response, so that the response describes the certificates that are in use.
+    A former token is not accepted.
+
+    The server sets ``token`` and ``member_info`` as soon as it has them. ``refresh_callbacks`` run
+    before each response, so that the response describes the certificates that are in use.
     """
 
     prefix = enrollment.PREFIX

@@ -1,8 +1,8 @@
-"""How a server that belongs to no cluster gets into one: founds it, joins it, or finds it.
+"""The first start of a server without data, which creates a cluster or joins one.
 
-Existing data wins. A server whose data is gone starts with the same command line as on its first
-day, while the others still have it in their member list and dial its address at least every half
-second. So one that would found a cluster by itself looks out for them first.
+Existing data always takes precedence over flags. A server that has lost its data restarts with its
+original command line, while the other members still list it and dial its address at least twice a
+second. A server that would create a cluster alone therefore first listens for such dials.
 """
 
 from __future__ import annotations
@@ -54,24 +54,24 @@ from dqlite_py.seams import Network, Random, Stream
 from dqlite_py.system.network import NetworkTls, TcpNetwork
 from dqlite_py.system.tls.contexts import TlsFiles
 
-WAY_BACK_S = 15.0  # as long as a server looks for the one that it was told to join
+WAY_BACK_S = 15.0  # the same as the timeout of a join with --server
 
 
 class StartMode(Enum):
-    """How a server starts."""
+    """The way a server starts, as determined by its data directory and its flags."""
 
-    RESUME = "resume"  # the data directory belongs to a cluster
+    RESUME = "resume"  # the data directory already belongs to a cluster
     CLUSTER_INIT = "cluster-init"
     JOIN = "join"
-    GATHER = "gather"  # with the other servers of --initial-cluster
+    GATHER = "gather"  # together with the other servers of --initial-cluster
     SINGLE = "single"
 
 
 def start_mode(has_identity: bool, join: JoinConfig) -> StartMode:
-    """Return how to start, given whether the data directory has an identity.
+    """Return the start mode, given the flags and whether the data directory has an identity.
 
-    Raises StartRefused when joining is asked for without a token, and when a cluster is said to
-    exist of which nobody is named.
+    Raises StartRefused if --server is given without a token, or if the server must join an existing
+    cluster but no member of it is named.
     """
     if has_identity:
         return StartMode.RESUME
@@ -97,7 +97,7 @@ def start_mode(has_identity: bool, join: JoinConfig) -> StartMode:
 
 
 def ignored_settings(mode: StartMode, join: JoinConfig) -> tuple[str, ...]:
-    """Return the flags that ``mode`` ignores, to be logged."""
+    """Return the given flags that have no effect in ``mode``, so that they can be logged."""
     if mode is not StartMode.RESUME:
         return ()
     given = {
@@ -110,12 +110,12 @@ def ignored_settings(mode: StartMode, join: JoinConfig) -> tuple[str, ...]:
 
 
 class FirstStart:
-    """The ways in which a server without data gets into a cluster.
+    """Gets a server without data into a cluster, by creating, bootstrapping or joining one.
 
     Args:
-        peers: the TLS of its connections with members, None without.
-        joining: what is shown to a server that is joined through, and trusted.
-        authority: the PEM bundle that vouches for its client port, empty without.
+        peers: the TLS contexts for peer connections, or None without TLS.
+        joining: the certificate to present to a member's client port, and the CAs to trust there.
+        authority: the PEM bundle that verifies this server's client port; empty without TLS.
     """
 
     def __init__(
@@ -135,7 +135,10 @@ class FirstStart:
         self._network = TcpNetwork(peers, reuse_port=config.serving.reuse_port)
 
     async def begin(self, mode: StartMode) -> Beginning:
-        """Return what this server becomes; nothing but notes has been written then."""
+        """Create or join a cluster, and return the initial state for the caller to store.
+
+        This method itself writes only the bootstrap files.
+        """
         if mode is StartMode.JOIN:
             return await self._join()
         if mode is StartMode.GATHER:
@@ -143,7 +146,7 @@ class FirstStart:
         return await self._found()
 
     def _is_proven(self, *more_urls: str) -> bool:
-        """Tell whether TLS proves peers at this server's peer URLs and ``more_urls``."""
+        """Return whether mutual TLS protects this server's peer URLs and ``more_urls``."""
         own = self._config.member
         urls = (*own.listen_peer_urls, *own.advertise_peer_urls, *more_urls)
         return proven_by_certificate(self._config.security.peer, urls)
@@ -161,13 +164,13 @@ class FirstStart:
             )
             if missed is None:
                 return beginning
-            # Once the operator has removed that member nobody looks for it any more.
+            # Persist this, because the dials stop once the operator has removed that member.
             store_missed(self._datadir, missed)
             seen_now = True
         return await self._come_back(missed, given, seen_now=seen_now)
 
     async def _come_back(self, missed: Missed, given: Token | None, *, seen_now: bool) -> Beginning:
-        """Get into the cluster that misses a member here, if this server knows whom to ask."""
+        """Rejoin the cluster that expects a member at this address, or raise StartRefused."""
         own = self._config.member
         proof = self._proof(given, *(url for urls in missed.others for url in urls))
         if missed.others and proof is not None:
@@ -179,7 +182,7 @@ class FirstStart:
         raise StartRefused(reason=missed_line(missed, note, seen_now=seen_now))
 
     def _proof(self, given: Token | None, *more_urls: str) -> Proof | None:
-        """Return what this server can prove itself with: the ``--token``, if one was given."""
+        """Return the probe credential: ``--token``, else the peer certificate, else None."""
         if given is not None:
             return Proof(given)
         return Proof(None) if self._is_proven(*more_urls) else None
@@ -250,7 +253,7 @@ class FirstStart:
 
 
 def _require_reachable(own: MemberConfig, join: JoinConfig) -> None:
-    """Refuse to become a member that no other one reaches: the default is for this machine."""
+    """Refuse to join a remote cluster with the default peer URL, which is local only."""
     near = any(Endpoint.parse("server", url).is_loopback for url in join.server)
     if own.advertise_peer_urls == DEFAULT_PEER_URLS and not near:
         raise StartRefused(
@@ -261,7 +264,7 @@ def _require_reachable(own: MemberConfig, join: JoinConfig) -> None:
 
 
 def _require_own_pin(token: Token, authority: bytes) -> None:
-    """Refuse to found a cluster with a token by which nobody could join it."""
+    """Refuse to create a cluster with a token that pins another CA: no server could join."""
     if token.authority_sha256 and hashlib.sha256(authority).hexdigest() != token.authority_sha256:
         raise StartRefused(
             reason="the token pins a certificate authority that is not this server's; found the "
@@ -272,12 +275,12 @@ def _require_own_pin(token: Token, authority: bytes) -> None:
 def found(
     config: ServerConfig, random_bytes: Callable[[int], bytes], *, by_certificate: bool = False
 ) -> Beginning:
-    """Return a new cluster whose only member is this server, a voter.
+    """Return the initial state of a new cluster whose only member is this server, as a voter.
 
-    The member's id follows etcd's rule; the cluster's is drawn, so that no two clusters are taken
-    for one. ``random_bytes`` must be fit for secrets. With ``by_certificate`` a certificate of the
-    peers' authority lets others in, unless a token was given. Raises InvalidSetting for a bad
-    ``--token`` or an ``--initial-cluster`` of somebody else.
+    The member id follows etcd's rule. The cluster id is random, so that two clusters are never
+    confused; ``random_bytes`` must be cryptographically secure. With ``by_certificate``, and unless
+    a token was given, a certificate of the peer CA is enough to join. Raises InvalidSetting for a
+    bad ``--token``, or for an ``--initial-cluster`` that does not match this server.
     """
     own = config.member
     if wrong := _not_listed(own, config.join):
@@ -293,10 +296,10 @@ def found(
 
 
 def whom_to_gather_with(config: ServerConfig, proof: Proof | None) -> tuple[Roster, Proof]:
-    """Return whom this server is to gather with, and the proof that it has.
+    """Return the validated roster of ``--initial-cluster``, and the credential to use.
 
-    Raises StartRefused for a list that has not this server as it is, and when the servers have
-    nothing to prove themselves with.
+    Raises StartRefused if the list does not match this server's name and peer URLs, or if there is
+    no credential.
     """
     join = config.join
     if wrong := _not_listed(config.member, join):
@@ -324,17 +327,17 @@ def whom_to_gather_with(config: ServerConfig, proof: Proof | None) -> tuple[Rost
 
 
 def proven_by_certificate(side: TlsConfig, peer_urls: Sequence[str]) -> bool:
-    """Tell whether TLS with peers at all of ``peer_urls`` proves both sides.
+    """Return whether TLS authenticates both sides of a peer connection at all of ``peer_urls``.
 
-    That takes certificates of an authority that was named: one of a server's own making proves
-    nothing, and the system's authorities vouch for anybody.
+    That requires a configured certificate and CA file. A self-signed certificate proves nothing,
+    and anyone can get a certificate from the system's CAs.
     """
     endpoints = [Endpoint.parse("peer-urls", url) for url in peer_urls]
     return side.has_pair and bool(side.trusted_ca_file) and all(one.secure for one in endpoints)
 
 
 def missed_line(missed: Missed, note: str, *, seen_now: bool) -> str:
-    """Return why this server founds no cluster, and the ways out."""
+    """Return the message on why this server does not create a cluster, and what to do."""
     member, cluster = f"{missed.member_id:x}", f"{missed.cluster_id:x}"
     seen = "looks" if seen_now else "looked"
     return (
@@ -346,7 +349,10 @@ def missed_line(missed: Missed, note: str, *, seen_now: bool) -> str:
 
 
 def _not_listed(own: MemberConfig, join: JoinConfig) -> str:
-    """Return what etcd refuses of ``--initial-cluster``: it has not this server as it is."""
+    """Return how ``--initial-cluster`` contradicts this server's name or URLs, or "".
+
+    etcd rejects the same cases.
+    """
     listed = dict(join.initial_cluster)
     if listed and own.name not in listed:
         return f"does not name this member, {own.name!r}"
@@ -356,16 +362,18 @@ def _not_listed(own: MemberConfig, join: JoinConfig) -> str:
     return ""
 
 
-# --- whether members of a cluster look for this server --------------------------------------------
+# --- detecting an existing cluster that dials this server -----------------------------------------
 NEAR_S = 0.7
-"""On loopback a dial fails at once, and the next follows within half a second."""
+"""On loopback a dial fails immediately, and the next one follows within half a second."""
 FAR_S = 3.0
-"""A dial into a machine that is away may last 5 s, and repeats its first packet after 1 and 3 s; so
-when the machine is back the longest silence is 2.5 s."""
+"""A dial to a machine that is down may take 5 s, and retransmits its SYN after 1 s and 3 s.
+
+Once the machine is back, the longest gap between packets is therefore 2.5 s.
+"""
 
 
 def lookout_s(peer_urls: Sequence[str]) -> float:
-    """Return how long to look out at ``peer_urls``."""
+    """Return how long to listen at ``peer_urls`` for dials from an existing cluster."""
     near = all(Endpoint.parse("listen-peer-urls", url).is_loopback for url in peer_urls)
     return NEAR_S if near else FAR_S
 
@@ -373,12 +381,12 @@ def lookout_s(peer_urls: Sequence[str]) -> float:
 async def look_out(
     network: Network, peer_urls: Sequence[str], seconds: float, proof: Proof | None, random: Random
 ) -> Missed | None:
-    """Listen at ``peer_urls`` for so long; return whom members that dial take this server for.
+    """Listen at ``peer_urls`` for ``seconds``; return the member that dialers expect here.
 
-    None if none has dialled. Who proves itself by ``proof`` is believed where it can be reached.
-    Others are not, but they are reason enough: a stranger could make up a member, and would only
-    have kept a cluster from being founded. Raises StartRefused when these URLs can not be listened
-    on.
+    Returns None if no member dials. The peer URLs that a dialer reports are trusted only if it
+    authenticates with ``credential``. An unauthenticated dial still counts: by faking one, an
+    attacker can only prevent the creation of a cluster. Raises StartRefused if the URLs cannot be
+    listened on.
     """
     missed: list[Missed] = []
 
@@ -409,15 +417,15 @@ async def look_out(
 
 
 def way_back(missed: Missed, name: str, peer_urls: tuple[str, ...]) -> Roster:
-    """Return who can let the server ``name`` back in, whose member is missed."""
+    """Return a roster of this server and the members that dialled it, for rejoining."""
     others = tuple((f"the member at {urls[0]}", urls) for urls in missed.others)
     return Roster(((name, peer_urls), *others), "", founds=False)
 
 
 def _dialled(first: bytes) -> Missed | None:
-    """Return whom a member's first frame is for, and where that member says it is reached.
+    """Parse a peer handshake's first frame into the member it addresses and the dialer's peer URLs.
 
-    None if a member did not send it.
+    Returns None if the frame is not a peer handshake.
     """
     match decode_body(first):
         case [str(magic), _, _, int(cluster_id), int(_), int(to_id), *more] if magic == MAGIC:
@@ -438,9 +446,9 @@ def _is_url(url: Any) -> bool:
 async def _is_proven(
     stream: Stream, first: bytes, missed: Missed, proof: Proof | None, random: Random
 ) -> bool:
-    """Tell whether the member that dialled has proven itself."""
+    """Return whether the dialling member proves that it has the token or a trusted certificate."""
     if proof is None or proof.token is None:
-        return proof is not None  # its certificate has been looked at
+        return proof is not None  # TLS has verified its certificate
     identity = PeerIdentity(missed.cluster_id, missed.member_id)
     handshaker = Handshaker(identity, proof.token.key, random, FIRST_FRAME_BYTES)
     try:

@@ -1,11 +1,13 @@
-"""The servers of one ``--initial-cluster`` find, or found, their cluster.
+"""Cluster bootstrap: the servers of one ``--initial-cluster`` create or find their cluster.
 
-Each listens on its peer port and visits all others again and again, until one of them is a member
-or all are there. A cluster is founded only when every listed server has said, twice in a row and
-with the same mark, that it has no data. Between the two rounds lies a moment in which none of them
-had any: a server that had data then would have kept it, or lost its disk and with it the mark.
-Whoever was about to take a place in another cluster lets go of it when the founder asks. So of all
-clusters that a list ever founds at most one can win a majority of it.
+Each server listens on its peer port and probes all the others repeatedly, until one of them is a
+member or all are present. The founder creates a cluster only when every listed server has reported
+that it has no data, in two consecutive rounds and with the same disk id.
+
+There is then a moment between the rounds at which no server had data: a server that had data would
+either still have it, or would have lost its disk and with it the disk id. A server that was about
+to enter another cluster abandons that attempt when the founder probes it. So of all the clusters
+that one list ever creates, at most one can win a majority of the listed servers.
 """
 
 from __future__ import annotations
@@ -36,55 +38,55 @@ from dqlite_py.system.listening import why_not
 log = logging.getLogger(__name__)
 
 
-# --- what they tell each other, and what follows; pure --------------------------------------------
+# --- messages and decisions (pure) ----------------------------------------------------------------
 @dataclass(frozen=True)
 class Roster:
     """The servers that ``--initial-cluster`` names, with their peer URLs."""
 
     servers: tuple[tuple[str, tuple[str, ...]], ...]
     cluster_token: str  # etcd's initial-cluster-token
-    founds: bool = True  # ``--initial-cluster-state=new``
+    founds: bool = True  # false with ``--initial-cluster-state=existing``
 
     @cached_property
     def ids(self) -> Mapping[str, int]:
-        """The id that each server has if they found a cluster, by etcd's rule."""
+        """By name, the member id that each server gets in a new cluster, following etcd's rule."""
         return {name: ids.member_id(urls, self.cluster_token) for name, urls in self.servers}
 
     @cached_property
     def founder(self) -> str:
-        """The name of the server that alone may found the cluster."""
+        """The name of the server that may create the cluster: the one with the smallest id."""
         return min(self.ids, key=lambda name: (self.ids[name], name))
 
     @cached_property
     def digest(self) -> bytes:
-        """The same for servers that were started with the same list, in any order."""
+        """A hash that is equal on servers with the same list and flags, in any order."""
         listed = sorted((name, tuple(sorted(urls))) for name, urls in self.servers)
         told = (self.cluster_token, int(self.founds), tuple(listed))
         return sha256(unambiguous(told)).digest()
 
     def check(self) -> None:
-        """Refuse a list by which two servers would be one member."""
+        """Raise StartRefused if two listed servers would get the same member id."""
         if len(set(self.ids.values())) < len(self.servers):
             raise StartRefused(reason="--initial-cluster gives two servers the same peer URLs")
 
 
 @dataclass(frozen=True, slots=True)
 class Newcomer:
-    """A server without data, as it describes itself."""
+    """A server without data, as it describes itself in a peer probe."""
 
     name: str
     peer_urls: tuple[str, ...]
     client_urls: tuple[str, ...]
     mark: bytes
-    roster: bytes  # the digest of its list
+    roster: bytes  # see ``BootstrapRoster.digest``
 
     def to_list(self) -> list[Any]:
-        """Return plain values that msgpack can carry."""
+        """Return the description as plain values for msgpack."""
         return [self.name, self.peer_urls, self.client_urls, self.mark, self.roster]
 
     @classmethod
     def from_list(cls, values: Any) -> Newcomer:
-        """Inverse of ``to_list``; raises FrameError for anything else."""
+        """Inverse of ``to_list``. Raises FrameError for malformed input."""
         match values:
             case [str(name), [*peer_urls], [*client_urls], bytes(mark), bytes(roster)] if all(
                 isinstance(url, str) for url in (*peer_urls, *client_urls)
@@ -96,30 +98,30 @@ class Newcomer:
 
 @dataclass(frozen=True, slots=True)
 class Established:
-    """What a member tells a newcomer."""
+    """The reply to a bootstrap probe from a server that already belongs to a cluster."""
 
     cluster_id: int
     member_id: int
     applied_index: int
-    member_ids: frozenset[int]  # as of that index
-    origin: Origin | None  # if the newcomer's mark is in it
-    token: str  # empty unless the newcomer proved itself by certificate and has a place
+    member_ids: frozenset[int]  # as of ``applied_index``
+    origin: Origin | None  # only if it contains the prober's disk id
+    token: str  # only for a founding member that authenticated by certificate
 
 
 Answer = Newcomer | Established | str
-"""Of one listed server; text: why there is none."""
+"""The reply of one listed server, or a string with the reason why it gave none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """All have said that they have no data: if they say so again, found the cluster."""
+    """Bootstrap step: no server has data, so create the cluster if a second round confirms that."""
 
     others: Mapping[str, Newcomer]
 
 
 @dataclass(frozen=True, slots=True)
 class TakePlace:
-    """This server is a founding member that has not begun yet."""
+    """Bootstrap step: the cluster was created with this server in it, so start as that member."""
 
     origin: Origin
     own: Member
@@ -128,14 +130,14 @@ class TakePlace:
 
 @dataclass(frozen=True, slots=True)
 class Enter:
-    """The cluster is there: ask to be let in through these servers, the best first."""
+    """Bootstrap step: request admission through existing members, the most up to date first."""
 
     through: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Nothing can be done yet; ``reason`` says what is missing, and the remedy."""
+    """Bootstrap step: nothing can be done yet. ``reason`` says what is missing, and the remedy."""
 
     reason: str
 
@@ -144,7 +146,7 @@ Step = Found | TakePlace | Enter | Wait
 
 
 def next_step(own: Newcomer, roster: Roster, answers: Mapping[str, Answer]) -> Step:
-    """Return what a server without data does, given what each of the others has answered."""
+    """Decide the next step of a server without data, given the other servers' replies."""
     members = {name: one for name, one in answers.items() if isinstance(one, Established)}
     if members:
         return _towards(own, members)
@@ -176,7 +178,7 @@ def next_step(own: Newcomer, roster: Roster, answers: Mapping[str, Answer]) -> S
 
 
 def _towards(own: Newcomer, members: Mapping[str, Established]) -> Step:
-    """Return the way into the cluster that is there."""
+    """Decide how to enter the existing cluster whose members have replied."""
     clusters = {one.cluster_id: name for name, one in members.items()}
     if len(clusters) > 1:
         found = ", ".join(f"{name} of {cluster:x}" for cluster, name in sorted(clusters.items()))
@@ -187,7 +189,7 @@ def _towards(own: Newcomer, members: Mapping[str, Established]) -> Step:
     newest = members[best_first[0]]
     for one in members.values():
         place = one.origin.place_of(own.mark) if one.origin is not None else None
-        # A place that was given up since, as the newest answer knows, must not be taken.
+        # Do not start as a founding member that has been removed, according to the newest reply.
         if one.origin is not None and place is not None and place.id in newest.member_ids:
             return TakePlace(one.origin, place, one.token)
     return Enter(tuple(best_first))
@@ -197,7 +199,7 @@ def _listed(silent: Mapping[str, str]) -> str:
     return ", ".join(f"{name} ({reason})" for name, reason in sorted(silent.items()))
 
 
-# --- asking and answering -------------------------------------------------------------------------
+# --- probing and responding -----------------------------------------------------------------------
 
 ASK = "ask"
 ENTER = "enter"
@@ -205,29 +207,29 @@ RETRY_FIRST_S = 0.25
 RETRY_LONGEST_S = 2.0
 ASK_TIMEOUT_S = 3.0
 ENTER_TIMEOUT_S = 15.0  # longer than the leader may take to admit
-STEADY_S = 1.0  # what keeps this server waiting for less is not worth a line
+STEADY_S = 1.0  # shorter waits are not logged
 VISITORS_MAX = 64
 FIRST_FRAME_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Proof:
-    """What this server proves itself with: the token, or without one its certificate."""
+    """The credential for this server's peer probes: a token or, if None, its certificate."""
 
     token: Token | None
 
     @property
     def key(self) -> Key:
-        """The key of this server's visits."""
+        """The key that authenticates this server's peer probes."""
         return CERTIFICATES if self.token is None else key_of(self.token)
 
     def token_of_cluster(self, told: str) -> Token:
-        """Return the cluster's token, which certificates alone have to be told."""
+        """Return the configured cluster token, or else the one received from a member."""
         return Token.parse(told) if self.token is None else self.token
 
 
 class Gathering:
-    """One server without data among those of its ``--initial-cluster``; ``run`` is used once."""
+    """Runs the bootstrap protocol for one server without data. Call ``run`` once."""
 
     def __init__(
         self,
@@ -246,16 +248,18 @@ class Gathering:
         self._random_bytes = random_bytes
         self._open = False
         self._visitors = 0
-        # How often the founder has heard that there is no data here. What was asked for before is
-        # of a cluster that it may know nothing of, and must not be taken.
+        # How often this server has reported to the founder that it has no data. A result obtained
+        # before such a report may belong to a cluster that the founder does not know, and must be
+        # discarded.
         self._founder_told = 0
         self._waiting = Waiting()
 
     async def run(self) -> Beginning:
-        """Return what this server becomes; from then on it does not say that it has no data.
+        """Probe the other servers until this one is a member, and return its initial state.
 
-        Waits as long as it takes, and logs for what. Raises StartRefused when the cluster does not
-        let this server in, or a peer URL can not be listened on.
+        After returning, the server no longer reports that it has no data. There is no timeout, but
+        the reason for waiting is logged. Raises StartRefused if the cluster rejects this server, or
+        if a peer URL cannot be listened on.
         """
         stop = await self._network.listen(self._listen_addresses, self._accept)
         self._open = True
@@ -266,16 +270,20 @@ class Gathering:
                 found = await self._attempt()
                 if found is not None and told == self._founder_told:
                     return found
-                # At random, or servers that started together could disturb each other for ever.
+                # Jitter keeps servers that started together from invalidating each other's rounds
+                # forever.
                 await asyncio.sleep(pause_s * (1 + self._random_bytes(1)[0] / 255) / 2)
                 pause_s = min(pause_s * 1.2, RETRY_LONGEST_S)
         finally:
             self._open = False
             stop()
 
-    # --- what others are told -----------------------------------------------------------------
+    # --- incoming probes --------------------------------------------------------------------------
     async def _accept(self, stream: Stream) -> None:
-        """Serve one connection; members that dial are not answered."""
+        """Serve one incoming connection if it is a peer probe.
+
+        A member's regular dial gets no response.
+        """
         self._visitors += 1
         try:
             if self._open and self._visitors <= VISITORS_MAX:
@@ -300,9 +308,9 @@ class Gathering:
             self._founder_told += 1
         return ["newcomer", self._own.to_list()]
 
-    # --- what this server does ----------------------------------------------------------------
+    # --- outgoing probes --------------------------------------------------------------------------
     async def _attempt(self) -> Beginning | None:
-        """Ask everybody once and act on it; return what came of it, if anything."""
+        """Run one round of probes and act on it; return the initial state, or None."""
         step = next_step(self._own, self._roster, await self._ask_all())
         match step:
             case Found():
@@ -325,7 +333,7 @@ class Gathering:
         return {name: task.result() for name, task in asked.items()}
 
     async def _ask(self, name: str, urls: Sequence[str]) -> Answer:
-        """Return what the server called ``name`` says, or why it says nothing."""
+        """Probe the server ``name``, and return its reply or the reason why there is none."""
         try:
             match await self._visit(urls, ASK, ASK_TIMEOUT_S):
                 case ["newcomer", values]:
@@ -343,7 +351,7 @@ class Gathering:
             return f"{urls[0]}: an answer that is not known here"
 
     async def _visit(self, urls: Sequence[str], wish: str, timeout_s: float) -> list[Any]:
-        """Ask at the first of ``urls`` that answers; raises OSError as the last one does."""
+        """Send a probe to each of ``urls`` until one responds; else raise the last OSError."""
         request = [wish, self._own.to_list()]
         for url in urls[:-1]:
             with suppress(OSError):
@@ -355,7 +363,7 @@ class Gathering:
             return await visit(self._network, url, self._proof.key, request, self._random_bytes)
 
     def _found(self, others: Mapping[str, Newcomer]) -> Beginning:
-        """Draw a new cluster; it exists once it is on this server's disk."""
+        """Return the initial state of a new cluster, which exists once that state is stored."""
         roster = self._roster
         everyone = {self._own.name: self._own, **others}
         members = tuple(
@@ -375,7 +383,7 @@ class Gathering:
         return founding_member(own, origin, token)
 
     async def _enter(self, through: Sequence[str]) -> Beginning | None:
-        """Ask members to be let in; the leader decides, whichever is asked."""
+        """Request admission through each member in turn; return None if not admitted yet."""
         urls, reasons = dict(self._roster.servers), []
         for name in through:
             try:
@@ -408,14 +416,14 @@ class Gathering:
 
 
 class Waiting:
-    """Says for what a server waits: once it has lasted, and again when it changes."""
+    """Logs why the bootstrap is waiting, whenever a new reason has lasted a while."""
 
     def __init__(self) -> None:
         self._reason = self._told = ""
         self._since_s = 0.0
 
     def because(self, reason: str) -> None:
-        """Take note of what is missing now."""
+        """Record the reason for waiting, and log it if it is new and has lasted long enough."""
         now_s = asyncio.get_running_loop().time()
         if reason != self._reason:
             self._reason, self._since_s = reason, now_s

@@ -1,4 +1,4 @@
-"""Ids of members, by etcd's rule: the same flags give the same ids as etcd. And ids of clusters.
+"""Member ids and cluster ids. The same flags give the same member ids as in etcd.
 
 Source: etcd behaviour (observed ids of etcd 3.5.1).
 """
@@ -12,10 +12,10 @@ ID_BYTES = 8
 
 
 def member_id(peer_urls: Iterable[str], salt: str) -> int:
-    """Return a member's id: never 0, 64 bits.
+    """Derive a non-zero 64-bit member id from peer URLs, as etcd does.
 
-    ``salt`` is the initial cluster token for a member that is there from the start, and the Unix
-    seconds in decimal for one that is added later, so that an address used again gives a new id.
+    For a founding member, ``salt`` is the initial cluster token. For a member added later, it is
+    the Unix time in decimal seconds, so that a reused address gets a new id.
     """
     told = "".join(sorted(peer_urls)).encode() + salt.encode()
     # 0 means "no member" in the protocol; no known input gives it.
@@ -23,9 +23,9 @@ def member_id(peer_urls: Iterable[str], salt: str) -> int:
 
 
 def added_member_id(peer_urls: Iterable[str], wall_s: float, taken: Iterable[int]) -> int:
-    """Return the id of a member added at ``wall_s`` (Unix seconds) that is not in ``taken``.
+    """Return an id, not in ``taken``, for a member that is added at Unix time ``wall_s``.
 
-    ``taken`` must name removed members too. On a collision the next second is tried.
+    ``taken`` must include removed members. On a collision, the next second is tried.
     """
     urls, used, second = tuple(peer_urls), frozenset(taken), int(wall_s)
     while (found := member_id(urls, str(second))) in used:
@@ -34,8 +34,9 @@ def added_member_id(peer_urls: Iterable[str], wall_s: float, taken: Iterable[int
 
 
 def new_cluster_id(random_bytes: Callable[[int], bytes]) -> int:
-    """Return an id that no other cluster has: never 0, 64 bits.
+    """Return a random, non-zero 64-bit cluster id.
 
-    etcd derives it from the members' ids, so that clusters founded with the same flags share it.
+    etcd derives the id from the member ids instead, so its clusters share an id if they were
+    created with the same flags.
     """
     return int.from_bytes(random_bytes(ID_BYTES), "big") or 1

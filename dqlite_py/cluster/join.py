@@ -1,14 +1,14 @@
-"""The join protocol: both sides prove that they know the cluster's key, which never travels.
+"""The join protocol: both sides prove that they know the cluster key, without sending it.
 
     joiner                                   member
-      | -- Challenge: nonce, token id ------->  |   keeps both nonces for a while
-      | <- nonce, cluster id, member id, MAC -  |   "a member that knows the key answered me"
-      | -- Redeem: name, URLs, MAC ---------->  |   "a server that knows the key asked this"
-      | <- ids, members or refusal, MAC ------  |   "that member answered exactly this"
+      | -- Challenge: nonce, token id ------->  |   stores both nonces for a while
+      | <- nonce, cluster id, member id, MAC -  |   proves that the member knows the key
+      | -- Redeem: name, URLs, MAC ---------->  |   proves that the joiner knows the key
+      | <- ids, members or refusal, MAC ------  |   authenticates the response
 
-Each proof is an HMAC-SHA-256 over a label of its own, so that none can be passed off as another,
-and over both nonces and all values in unambiguous form. A nonce of the member is good for one
-Redeem. Pure: no clock, no randomness, no transport.
+Each proof is an HMAC-SHA-256 over both nonces and a canonical encoding of all values. Each has its
+own label, so that one proof cannot be substituted for another. A member's nonce is valid for one
+Redeem. This module is pure: it has no clock, randomness or transport.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _Field = bytes | str | int | Sequence["_Field"]
 
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """What a server says of itself when it asks to become a member."""
+    """The name and URLs with which a server requests to become a member."""
 
     name: str
     peer_urls: tuple[str, ...]
@@ -50,27 +50,27 @@ class JoinRequest:
 
     @property
     def is_witness(self) -> bool:
-        """Whether it comes as a witness: that is who serves no clients.
+        """Whether the server joins as a witness, which it signals by having no client URLs.
 
-        Versions that know no witnesses refuse such a request.
+        Versions without witness support reject such a request.
         """
         return not self.client_urls
 
 
 @dataclass(frozen=True, slots=True)
 class JoinAnswer:
-    """What a cluster answers: an id and the members, or why not."""
+    """The response to a join request: the new member id and the member list, or a refusal."""
 
     cluster_id: int
     member_id: int  # 0 when refused
     members: tuple[Member, ...] = ()
     refusal: str = ""
-    retry: bool = False  # asking again a little later may help
+    retry: bool = False  # the refusal is temporary
 
 
 @dataclass(frozen=True, slots=True)
 class Nonces:
-    """The two random values that make one exchange unlike any other."""
+    """The joiner's and the member's random values, which make each join exchange unique."""
 
     client: bytes
     server: bytes
@@ -82,37 +82,40 @@ class Nonces:
 
 @dataclass(frozen=True, slots=True)
 class Prover:
-    """Makes and checks the three proofs. ``check_*`` raise AuthenticationFailed."""
+    """Computes and verifies the three proofs of the join protocol.
+
+    ``check_*`` raise AuthenticationFailed.
+    """
 
     key: bytes = field(repr=False)
     token_id: str
     cluster_id: int
-    member_id: int  # of the member that answers
+    member_id: int  # of the responding member
 
     def challenge_proof(self, nonces: Nonces) -> bytes:
         """Return the member's proof that it knows the key."""
         return self._mac(_LABEL_CHALLENGE, nonces)
 
     def redeem_proof(self, nonces: Nonces, request: JoinRequest) -> bytes:
-        """Return the joiner's proof that it knows the key and asks for exactly ``request``."""
+        """Return the joiner's proof that it knows the key and sent exactly ``request``."""
         return self._mac(_LABEL_REDEEM, nonces, _request_fields(request))
 
     def answer_proof(self, nonces: Nonces, request: JoinRequest, answer: JoinAnswer) -> bytes:
-        """Return the member's proof that ``answer`` is what it answers to ``request``."""
+        """Return the member's proof that it sent exactly ``response`` in reply to ``request``."""
         return self._mac(_LABEL_ANSWER, nonces, _request_fields(request), _answer_fields(answer))
 
     def check_challenge(self, nonces: Nonces, proof: bytes) -> None:
-        """(joiner) Refuse a server that does not know the key."""
+        """On the joiner, verify that the member knows the key."""
         self._check(self.challenge_proof(nonces), proof, "the server does not know this token")
 
     def check_redeem(self, nonces: Nonces, request: JoinRequest, proof: bytes) -> None:
-        """(member) Refuse a joiner that does not know the key."""
+        """On the member, verify that the joiner knows the key and sent this request."""
         self._check(self.redeem_proof(nonces, request), proof, "the joiner does not know the token")
 
     def check_answer(
         self, nonces: Nonces, request: JoinRequest, answer: JoinAnswer, proof: bytes
     ) -> None:
-        """(joiner) Refuse an answer that was made or changed on the way."""
+        """On the joiner, verify that the response was not forged or modified in transit."""
         expected = self.answer_proof(nonces, request, answer)
         self._check(expected, proof, "the answer was changed on the way")
         if answer.cluster_id != self.cluster_id:
@@ -154,25 +157,25 @@ def unambiguous(value: _Field) -> bytes:
 
 
 class PendingChallenges:
-    """(member) The challenges that may still be redeemed, once each; bounded in number and age.
+    """A member's outstanding join challenges, each redeemable once, limited in number and age.
 
-    When full, the oldest gives way: its joiner is refused and asks again.
+    At the limit the oldest challenge is dropped, and its joiner is refused and has to try again.
     """
 
     def __init__(self, limit: int = CHALLENGES_MAX, ttl_s: float = CHALLENGE_TTL_S) -> None:
         self._limit = limit
         self._ttl_s = ttl_s
-        self._issued: OrderedDict[Nonces, float] = OrderedDict()  # -> monotonic seconds
+        self._issued: OrderedDict[Nonces, float] = OrderedDict()  # issue time in monotonic seconds
 
     def issue(self, nonces: Nonces, now_s: float) -> None:
-        """Remember a challenge answered at ``now_s`` (monotonic seconds)."""
+        """Store a challenge that was issued at ``now_s`` (monotonic seconds)."""
         self._forget(before_s=now_s - self._ttl_s)
         while len(self._issued) >= self._limit:
             self._issued.popitem(last=False)
         self._issued[nonces] = now_s
 
     def redeem(self, nonces: Nonces, now_s: float) -> None:
-        """Use a challenge up; raise AuthenticationFailed if it is unknown, used or too old."""
+        """Consume a challenge; raise AuthenticationFailed if it is unknown, used or expired."""
         self._forget(before_s=now_s - self._ttl_s)
         if self._issued.pop(nonces, None) is None:
             raise AuthenticationFailed(detail="no such challenge, or too old: ask again")
@@ -218,9 +221,9 @@ def _member_fields(members: Iterable[Member]) -> _Field:
     )
 
 
-# --- member records, as joiners and other members are told ----------------------------------------
+# --- member records in join responses -------------------------------------------------------------
 def member_to_pb(member: Member) -> rpc_pb2.Member:
-    """Return the record as etcd's message."""
+    """Convert a member record to etcd's Member message, without the witness flag."""
     return rpc_pb2.Member(
         ID=member.id,
         name=member.name,
@@ -231,7 +234,7 @@ def member_to_pb(member: Member) -> rpc_pb2.Member:
 
 
 def member_from_pb(message: rpc_pb2.Member) -> Member:
-    """Return the record in etcd's message."""
+    """Convert etcd's Member message to a member record."""
     return Member(
         message.ID,
         message.name,
@@ -242,9 +245,9 @@ def member_from_pb(message: rpc_pb2.Member) -> Member:
 
 
 def plain_record(member: Member) -> list[object]:
-    """Return the record as members of any version read it, by ``unpack_member``.
+    """Pack a member record in a form that ``unpack_member`` of every release can read.
 
-    What only the catalogue says of learners is left out: earlier versions take it for another
-    answer than the one that was proven.
+    The learner and witness flags that only the catalog needs are cleared. With them, earlier
+    releases would compute a different proof for the response.
     """
     return pack_member(replace(member, stays_learner=False, let_in=False, is_witness=False))

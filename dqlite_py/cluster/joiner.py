@@ -1,7 +1,8 @@
-"""The joiner's side: becomes a member through the client URL of any, having verified it.
+"""The joining server's side of the join protocol, which works through any member's client URL.
 
-Whether it speaks to the right cluster is decided before it says anything, and whether the members
-will accept its certificate before it belongs: afterwards only their logs would say why not.
+The joiner verifies that it has reached the right cluster before it sends anything secret. It also
+checks that the members accept its peer certificate before it joins, because afterwards only their
+logs would show the cause of a failure.
 """
 
 from __future__ import annotations
@@ -59,23 +60,24 @@ M = TypeVar("M", bound=Message)
 
 CHALLENGE_METHOD = "/dqlite.v1.Join/Challenge"
 REDEEM_METHOD = "/dqlite.v1.Join/Redeem"
-CHALLENGE_TIMEOUT_S = 5.0  # any member answers at once
+CHALLENGE_TIMEOUT_S = 5.0  # any member responds immediately
 REDEEM_TIMEOUT_S = 12.0  # longer than the leader may take to admit
 JOIN_TIMEOUT_S = 15.0
 RETRY_S = 0.25
 NOBODY = "; start that server, or name other members as well: --server URL,URL"
 CUT_OFF = "it hangs up; if this is its port for members, name the one for clients (2379 if not set)"
 RIGHT_ONE = "; `dqlite-py token --data-dir DIR` on a member prints the right one"
-NO_CLIENT_URLS = "client URLs are needed"  # so versions without witnesses refuse one
+# The refusal that a witness gets from releases without witnesses.
+NO_CLIENT_URLS = "client URLs are needed"
 NO_FILES = TlsFiles()
 Meet = Callable[[Sequence[str]], Awaitable[None]]
-"""Told where the member's peers reach it, before it is asked to let anybody in."""
-# A server that has not started, or has no leader, yet.
+"""A check that is called with the member's peer URLs before admission is requested."""
+# The server has not finished starting, or has no leader yet.
 PASSING_CODES = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
 
 
 async def _nobody(_peer_urls: Sequence[str]) -> None:
-    """Meet no peer."""
+    """Accept the member's peer URLs without checking them."""
 
 
 async def join(
@@ -87,13 +89,15 @@ async def join(
     own: TlsFiles = NO_FILES,
     meet: Meet = _nobody,
 ) -> JoinAnswer:
-    """Become a member of the cluster of the servers at ``urls``; return its ids and members.
+    """Join the cluster of the servers at ``urls``, and return the assigned ids and the member list.
 
-    They are asked in turn, again and again within ``timeout_s`` for each, while none is there or
-    the cluster is not ready. ``random_bytes`` must be fit for secrets. ``own`` is what is shown to
-    a server under TLS, and the authorities that it is verified with unless the token pins one.
-    ``meet`` may raise StartRefused, and the cluster has heard nothing then. Raises StartRefused
-    saying why not; nothing has been stored then, and joining again is safe.
+    While no server is reachable or the cluster is not ready, the URLs are retried in turn, for
+    ``timeout_s`` per URL in total. ``random_bytes`` must be cryptographically secure. ``own`` has
+    the client certificate to present, and the CAs to trust unless the token pins one. If
+    ``check_peers`` raises StartRefused, no admission has been requested.
+
+    Raises StartRefused with the reason. Nothing has been stored in that case, and it is safe to
+    join again.
     """
     reasons = dict.fromkeys(urls, "no answer")
     told: dict[str, str] = {}
@@ -126,13 +130,13 @@ async def _attempt(
     own: TlsFiles,
     meet: Meet,
 ) -> tuple[JoinAnswer | None, str]:
-    """Try once; return the answer, or None and why it is worth trying again."""
+    """Make one join attempt. Return the response, or None and the reason to retry."""
     try:
         line = await _line(Endpoint.parse("server", url, TCP_SCHEMES), token, own)
         answer = await exchange(line, token, request, random_bytes(NONCE_BYTES), meet)
     except (ConnectionResetError, BrokenPipeError):
         return None, CUT_OFF
-    except OSError as error:  # nobody listens yet
+    except OSError as error:  # the server is not listening yet
         return None, f"{why_not(error) or 'no answer'}{NOBODY}"
     except Refused as refusal:
         if refusal.text == HUNG_UP:
@@ -155,14 +159,17 @@ async def _attempt(
 
 
 class Line:
-    """How to call one server; under TLS only one that has been verified."""
+    """Makes unary gRPC calls to one member's client port.
+
+    With TLS, the server has already been verified.
+    """
 
     def __init__(self, endpoint: Endpoint, tls: ssl.SSLContext | None = None) -> None:
         self._endpoint = endpoint
         self._tls = tls
 
     async def ask(self, method: str, request: Message, answer: type[M], timeout_s: float) -> M:
-        """Return the answer of one call; raise Refused or OSError."""
+        """Make one unary call and return its response. Raises Refused or OSError."""
         host, port = self._endpoint.host, self._endpoint.port
         async with asyncio.timeout(timeout_s):
             message = await call_unary(host, port, method, request.SerializeToString(), self._tls)
@@ -183,10 +190,10 @@ async def _line(endpoint: Endpoint, token: Token, own: TlsFiles) -> Line:
 async def exchange(
     line: Line, token: Token, request: JoinRequest, client_nonce: bytes, meet: Meet = _nobody
 ) -> JoinAnswer:
-    """Run the protocol once with the server at the end of ``line``.
+    """Run the Challenge and Redeem calls once over ``channel``, and return the verified response.
 
-    Raises AuthenticationFailed when the server does not prove that it knows the token, Refused when
-    it does not accept the joiner's proof, and OSError when it can not be reached.
+    Raises AuthenticationFailed if the server does not prove that it knows the token, Refused if it
+    does not accept the joiner's proof, and OSError if it cannot be reached.
     """
     challenge = await _challenge(line, token, client_nonce)
     nonces = Nonces(client_nonce, challenge.server_nonce)
@@ -289,7 +296,7 @@ def _refused_call(url: str, refusal: Refused) -> str:
     return f"could not join through {url}: {refusal.text}"
 
 
-# --- which server to trust ------------------------------------------------------------------------
+# --- verifying the server's certificate -----------------------------------------------------------
 NO_PIN = (
     "; give the token that `dqlite-py token` prints on a member, which names the authority, or "
     "the authority itself with --trusted-ca-file"
@@ -298,25 +305,27 @@ NO_PIN = (
 
 @dataclass(frozen=True, slots=True)
 class Trust:
-    """Which authority vouches for a server, and what is shown to it."""
+    """The CAs that verify a member's client port, and the client certificate to present there."""
 
     authorities: bytes  # PEM
     shown: TlsFiles = NO_FILES
 
     def context(self) -> ssl.SSLContext:
-        """Return what to dial with; gRPC is all that is spoken."""
+        """Return a TLS client context with these certificates, which negotiates only HTTP/2."""
         context = context_trusting(self.authorities.decode("ascii"), self.shown)
         context.set_alpn_protocols(["h2"])
         return context
 
 
 async def establish(endpoint: Endpoint, token: Token, own: TlsFiles) -> Trust:
-    """Return how to speak to the server at ``endpoint``, having verified its certificate.
+    """Verify the certificate of the server at ``endpoint``, and return the TLS settings.
 
-    A token that pins an authority decides: the server's bundle must have that hash (k3s, token
-    K10), and the certificate must be of it. Otherwise the authorities of ``own`` or the system's
-    decide; nothing is trusted for being met first. Raises StartRefused when the certificate does
-    not do, or the server refuses that of ``own``; OSError when it does not answer (it may yet).
+    If the token pins a CA (k3s's K10 format), the server's CA bundle must have that hash and must
+    verify the certificate. Otherwise the CAs of ``own``, or the system's, are used. There is no
+    trust on first use.
+
+    Raises StartRefused if the server's certificate is not trusted or the server rejects that of
+    ``own``. Raises OSError if the server does not respond, which may be temporary.
     """
     return await run_in_daemon_thread(lambda: _establish(endpoint, token, own), "join")
 
@@ -370,11 +379,11 @@ def _pinned(bundle: bytes, token: Token) -> bool:
     return hmac.compare_digest(hashlib.sha256(bundle).hexdigest(), token.authority_sha256)
 
 
-# --- whether peers will accept each other's certificates ------------------------------------------
+# --- checking the peer certificates before joining ------------------------------------------------
 def require_fit(side: TlsConfig, peer_urls: Sequence[str]) -> None:
-    """Raise StartRefused if no member could accept the peer certificate at one of ``peer_urls``.
+    """Raise StartRefused if this server's peer certificate is invalid for ``peer_urls``.
 
-    Certificates of a server's own making are fit.
+    Automatically generated certificates always pass.
     """
     if not side.has_pair:
         return
@@ -391,10 +400,10 @@ def require_fit(side: TlsConfig, peer_urls: Sequence[str]) -> None:
 async def require_accepted(
     member_urls: Sequence[str], side: TlsConfig, dialling: ssl.SSLContext | None
 ) -> None:
-    """Raise StartRefused if the member with these peer URLs refuses us, or is not trusted.
+    """Raise StartRefused if a member rejects our peer certificate, or we distrust its own.
 
-    ``dialling`` is what this server shows and trusts, made of ``side``; None if it has no TLS. A
-    member that can not be reached now says nothing about certificates. Takes up to 10 s a URL.
+    ``dialling`` is the TLS client context built from ``side``, or None without peer TLS. A member
+    that is unreachable passes the check. Takes up to 10 s per URL.
     """
     for endpoint in _secure(member_urls):
         if dialling is None:
@@ -412,7 +421,7 @@ def _secure(urls: Sequence[str]) -> list[Endpoint]:
 
 
 def _meet(endpoint: Endpoint, side: TlsConfig, dialling: ssl.SSLContext) -> None:
-    """Show each other certificates; blocks."""
+    """Try a blocking TLS handshake with a peer port; raise StartRefused if it is rejected."""
     try:
         with handshake(endpoint.host, endpoint.port, dialling) as member:
             refusal = refused_silently(member)

@@ -1,4 +1,4 @@
-"""Sends CA keys and witness certificates inside enrollment messages.
+"""Transfer of CA keys and witness certificates inside enrollment messages.
 
 Keys are sealed with X25519, HKDF-SHA-256 and ChaCha20-Poly1305. Both sides use a new key pair for
 each transfer, and the token authenticates both public keys. A recorded transfer therefore stays
@@ -50,7 +50,10 @@ def fetch_ca_keys(url: str, token: Token, cas: Sequence[x509.Certificate]) -> li
 
 
 def seal_ca_keys(folder: str, token: Token, request: Mapping[str, Any]) -> dict[str, str]:
-    """Serve `fetch_ca_keys`. Raises StartRefused if a key is not here, and ValueError."""
+    """Serve `fetch_ca_keys` by encrypting the requested keys.
+
+    Raises StartRefused if one is missing, and ValueError.
+    """
     directory = CertificateDirectory(folder)
     cas = x509.load_pem_x509_certificates(request["cas"].encode())
     keys = json.dumps([key_pem(directory.ca(ca).key).decode() for ca in cas]).encode()

@@ -1,4 +1,4 @@
-"""Writes a machine's certificates for `install.sh`, with a new CA or that of a member."""
+"""Provisioning of a machine's certificates for `install.sh`, with a new CA or that of a member."""
 
 from __future__ import annotations
 
@@ -74,10 +74,10 @@ class Provisioner:
         self._profiles = machine_profiles(machine.hosts, witness=machine.is_witness)
 
     def run(self) -> None:
-        """Write the missing and outdated files.
+        """Write the missing and outdated certificates and keys.
 
-        Raises EnrollmentFailed if a member is needed and none helps, StartRefused, InvalidSetting
-        and OSError.
+        Raises EnrollmentFailed if the CA must come from a member and none provides it. Also raises
+        StartRefused, InvalidSetting and OSError.
         """
         directory, machine = self._directory, self._machine
         has_ca = directory.has(CA_FILE) and (machine.has_data or not directory.has(PENDING_FILE))
@@ -100,7 +100,7 @@ class Provisioner:
                 self._install_own(signing.random_ca())
 
     def _may_create_ca(self, error: EnrollmentFailed) -> bool:
-        """Tell whether this machine's cluster has no CA yet, judging by how a request failed."""
+        """Return whether a request's failure shows that this machine's cluster has no CA yet."""
         machine = self._machine
         if error.failure is Failure.UNSUPPORTED:
             return True  # the cluster has run without TLS so far
@@ -117,7 +117,7 @@ class Provisioner:
         return True  # the dialer belongs to a cluster with another token
 
     def derive(self) -> None:
-        """Write certificates of the CA that derives from the token."""
+        """Write certificates signed by the CA that is derived from the token."""
         require_long(self._token)
         self._install_own(signing.derived_ca(self._token))
 
@@ -229,7 +229,7 @@ def _dialers(peer_url: str) -> list[str]:
 
 
 def _presents(url: str, ca: Ca) -> bool:
-    """Tell whether the server at ``url`` proves that it has a certificate of ``ca``."""
+    """Return whether the server at ``url`` presents a TLS certificate signed by ``ca``."""
     endpoint, key = Endpoint.parse("server", url), signing.new_key()
     if not endpoint.secure:
         return False

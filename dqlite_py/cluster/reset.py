@@ -1,12 +1,13 @@
-"""One member that is left of a lost majority becomes a cluster of its own.
+"""Cluster reset: after the loss of a quorum, one surviving member becomes a cluster of its own.
 
-It keeps all that it has. Its whole log counts from here on, also what it did not know to be
-committed: some of that may have been acknowledged. Only changes of members count no further than
-they were known to be committed. All other members are removed behind it, as if
-by a leader, and the cluster gets a new id, so that its members never mix with those of the old one.
+The survivor keeps its whole log, including entries not known to be committed, because some of those
+may have been acknowledged. Only uncommitted membership changes are discarded. Entries that remove
+all other members are then appended, as if by a leader. The cluster gets a new id, so that its
+members never mix with those of the old cluster.
 
-`reset.json` decides. Every step behind it may be done again, and the next start does so if this one
-was cut short; the directory is therefore that of the old cluster or that of the new one.
+Writing `reset.json` is the commit point. Every later step is idempotent, and the next start repeats
+the steps after a crash. The data directory therefore belongs either to the old cluster or to the
+new one.
 """
 
 from __future__ import annotations
@@ -51,35 +52,36 @@ READ_BYTES: Final = 8 << 20
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """What a member has, as its directory tells."""
+    """The identity, log position and member list found in a stopped member's data directory."""
 
     identity: Identity
     last_index: int
     last_term: int
-    committed_index: int  # as far as it knew
+    committed_index: int  # as far as this member knew
     members: tuple[Member, ...]  # as of the committed index
 
     @property
     def log(self) -> LogExtent:
-        """The end of its log, for comparison with the logs of other members."""
+        """The end of this member's log, for comparison with the logs of other members."""
         return LogExtent(self.last_index, self.last_term, self.last_index, self.last_term)
 
     @property
     def own(self) -> Member | None:
-        """Its own record; None if it has been removed."""
+        """This member's own record, or None if it has been removed from the cluster."""
         return next((one for one in self.members if one.id == self.identity.member_id), None)
 
     @property
     def others(self) -> tuple[Member, ...]:
-        """All others, ordered by name."""
+        """The other members of the old cluster, ordered by name."""
         others = [one for one in self.members if one.id != self.identity.member_id]
         return tuple(sorted(others, key=lambda one: one.name))
 
 
 def examine(datadir: DataDir, disk: Disk) -> Survivor:
-    """Return what the member of an open directory has; blocks.
+    """Read the log position and member list from an open data directory. Blocks.
 
-    Raises StartRefused for one that has nothing, or is none any more, and CorruptFile and its kin.
+    Raises StartRefused if the member never received data or has been removed, and CorruptFile or
+    DiskFailed.
     """
     assert datadir.identity is not None
     storage, catalog = _open(datadir, disk)
@@ -115,10 +117,10 @@ def committed_members(datadir: DataDir, disk: Disk) -> tuple[Member, ...]:
 
 
 def reset(datadir: DataDir, disk: Disk, random_bytes: Callable[[int], bytes]) -> None:
-    """Make the member of an open directory a cluster of its own; blocks.
+    """Turn the member in an open data directory into a new single-member cluster. Blocks.
 
-    Once this returns, or `reset.json` is durable, the member belongs to the new cluster. Raises
-    DiskFailed and its kin.
+    The member belongs to the new cluster as soon as `reset.json` is durable, even if this function
+    does not return. Raises DiskFailed or CorruptFile.
     """
     assert datadir.identity is not None
     former = sorted(former_clusters(datadir) | {datadir.identity.cluster_id})
@@ -134,25 +136,25 @@ def record_lineage(datadir: DataDir, former: Iterable[int]) -> None:
 
 
 def is_flagged(datadir: DataDir) -> bool:
-    """Tell whether the member was reset and has not been started as usual since."""
+    """Return whether the member has been reset and has not had a normal start since."""
     return datadir.has_document(RESET_FLAG_FILE)
 
 
 def remove_flag(datadir: DataDir) -> None:
-    """Let the member be reset again: it is started as usual. Raises DiskFailed."""
+    """Clear the reset flag at a normal start, which allows another reset. Raises DiskFailed."""
     datadir.remove_document(RESET_FLAG_FILE)
 
 
 def former_clusters(datadir: DataDir) -> frozenset[int]:
-    """Return the ids of the clusters of which this one was made. Raises CorruptFile."""
+    """Return the ids that this cluster had before its resets. Raises CorruptFile."""
     return frozenset(_decided(datadir)[1])
 
 
 def finish(datadir: DataDir, disk: Disk) -> bool:
-    """Do what is left of a reset that was cut short; tell whether there was one. Blocks.
+    """Complete the remaining steps of a reset, and return whether one was pending. Blocks.
 
-    Ordering: the identity before the log. A program that knows no resets, and meets half of one,
-    then has a cluster id that nobody shares, and waits for a majority.
+    Ordering: the identity changes before the log. If a release without reset support opens a
+    half-finished reset, it has a cluster id that no other member shares, and waits for a quorum.
     """
     cluster_id, former, done = _decided(datadir)
     if done:
@@ -161,7 +163,7 @@ def finish(datadir: DataDir, disk: Disk) -> bool:
     identity = replace(datadir.identity, cluster_id=cluster_id)
     datadir.store_identity(identity)
     origin = load_origin(datadir)
-    if origin is not None:  # who was there from the start has no place kept here
+    if origin is not None:  # the other founding members must not start in the new cluster
         kept = tuple(one for one in origin.members if one.id == identity.member_id)
         store_origin(datadir, replace(origin, cluster_id=cluster_id, members=kept, marks={}))
     _branch(datadir, disk, cluster_id)
@@ -181,7 +183,7 @@ def _decide(datadir: DataDir, cluster_id: int, former: list[int], *, done: bool)
 
 
 def _decided(datadir: DataDir) -> tuple[int, list[int], bool]:
-    """Return the new cluster's id, those of the ones before it, and whether all is done."""
+    """Return the new cluster id, the former cluster ids, and whether the reset is complete."""
     found = datadir.load_document(RESET_FILE)
     if found is None:
         return 0, [], True
@@ -204,10 +206,10 @@ def load_manifest(datadir: DataDir, disk: Disk) -> Manifest:
 
 
 def _open(datadir: DataDir, disk: Disk) -> tuple[RaftStorage, Catalog]:
-    """Return the log, and the catalogue as far as the log is known to be committed.
+    """Open the log, and return it with the catalog as of the last entry known to be committed.
 
-    A change of members takes effect only then. One that lacks a majority may be what the operator
-    tried before.
+    A membership change takes effect only once committed. An uncommitted one may be a failed repair
+    attempt by the operator.
     """
     manifest = load_manifest(datadir, disk)
     catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
@@ -248,7 +250,7 @@ def _branch(datadir: DataDir, disk: Disk, cluster_id: int) -> None:
 
 
 def _remove_others(datadir: DataDir, disk: Disk) -> None:
-    """Commit the whole log, and behind it that this member alone votes."""
+    """Commit the whole log, and append entries that leave this member as the only voter."""
     assert datadir.identity is not None
     own_id = datadir.identity.member_id
     storage, catalog = _open(datadir, disk)
@@ -258,7 +260,8 @@ def _remove_others(datadir: DataDir, disk: Disk) -> None:
     changes = list(_changes(catalog, own))
     if changes or state.commit < last:
         term = state.term + 1
-        # As a new leader's, the first is empty: it ends a transaction whose last part is missing.
+        # Like a new leader, start with an empty entry, which aborts an incomplete multi-part
+        # transaction.
         contents = [(EntryKind.NORMAL, b""), *map(encode_conf_change, changes)]
         entries = _without_changes(storage, state.commit + 1, own)
         entries += [
@@ -270,10 +273,10 @@ def _remove_others(datadir: DataDir, disk: Disk) -> None:
 
 
 def _without_changes(storage: RaftStorage, index: int, own: Member) -> list[Entry]:
-    """Return the log from the first change of members at ``index`` or behind it, without any.
+    """Return the log from the first membership change since ``index``, with the changes voided.
 
-    They were never known to be committed, and one of them may remove this member. In their place
-    stands a change that changes nothing, because an empty entry would end transactions.
+    These changes were never known to be committed, and one of them may remove this member. Each is
+    replaced by a no-op change, because an empty entry would abort multi-part transactions.
     """
     nothing = encode_conf_change(ConfChange(ConfChangeKind.UPDATE_NODE, own.id, _context(own)))
     entries: list[Entry] = []
@@ -286,7 +289,10 @@ def _without_changes(storage: RaftStorage, index: int, own: Member) -> list[Entr
 
 
 def _changes(catalog: Catalog, own: Member) -> Iterator[ConfChange]:
-    """Yield what leaves one voter, which there must be at every moment."""
+    """Yield the changes that make ``own`` the only voter.
+
+    There is at least one voter after each of them.
+    """
     if own.is_learner:
         voter = replace(own, is_learner=False, stays_learner=False, let_in=False)
         yield ConfChange(ConfChangeKind.ADD_NODE, own.id, _context(voter))

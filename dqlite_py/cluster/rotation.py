@@ -1,8 +1,8 @@
-"""Another secret for a running cluster, member by member.
+"""Rotation of a running cluster's token, one member at a time.
 
-A member that has the new secret still takes the former one, and says in each handshake which it
-knows. So members with and without the new one stay connected, whatever the order of their restarts.
-The files are changed beside a running server, which reads them when it starts.
+A member with the new token still accepts the former one, and lists the tokens it knows in each
+handshake. Members with and without the new token therefore stay connected, whatever the order of
+their restarts. The files can be changed while the server runs; it reads them at its next start.
 """
 
 from __future__ import annotations
@@ -18,23 +18,26 @@ from dqlite_py.system.disk import OsDisk
 
 
 def load_own(folder: str) -> Token | None:
-    """Return the newest secret of a data directory, if it has one. Raises as `load_former`."""
+    """Return the newest token in a data directory, or None.
+
+    Raises the same errors as `load_former_token`.
+    """
     return _load(f"{folder}/{TOKEN_FILE}")
 
 
 def load_former(folder: str) -> Token | None:
-    """Return the secret that a data directory's member takes besides its own, if there is one.
+    """Return the former token that the member still accepts during a rotation, or None.
 
-    Raises CorruptFile and its kin, and OSError.
+    Raises CorruptFile if the file is damaged, and OSError.
     """
     return _load(f"{folder}/{FORMER_TOKEN_FILE}")
 
 
 def rotate(folder: str, new: Token) -> None:
-    """Let the member of a data directory have a new secret from its next start on; durable.
+    """Durably store a new token for the member's next start; the old one becomes the former.
 
-    Giving the same again changes nothing. Raises StartRefused while another change is under way,
-    CorruptFile and its kin, and OSError.
+    Repeating the call with the same token changes nothing. Raises StartRefused while another
+    rotation is in progress, CorruptFile and OSError.
     """
     own, former = load_own(folder), load_former(folder)
     if own is None:
@@ -47,13 +50,17 @@ def rotate(folder: str, new: Token) -> None:
             "`dqlite-py token forget` on each before the next change"
         )
     disk = OsDisk()
-    # The former one first: whoever starts in between has the same secret twice.
+    # Write the former token first, so that a start between the writes just sees the old token
+    # twice.
     replace_file(disk, f"{folder}/{FORMER_TOKEN_FILE}", token_file.encode(own.text))
     replace_file(disk, f"{folder}/{TOKEN_FILE}", token_file.encode(new.text))
 
 
 def forget(folder: str) -> bool:
-    """Let the member take its own secret alone from its next start on; tell if it took two."""
+    """Delete the former token, with effect from the member's next start.
+
+    Return whether there was one.
+    """
     path = f"{folder}/{FORMER_TOKEN_FILE}"
     if not os.path.exists(path):
         return False

@@ -1,4 +1,4 @@
-"""Creates CAs and signs certificates. No file or network access."""
+"""Creation of CAs and signing of certificates, without file or network access."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from dqlite_py.records import dataclass
 from dqlite_py.system.tls.self_signed import subject_names
 
 KEY_LABEL = b"dqlite-py authority key 1"
-ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # of P-256's group
+ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 # Certificates begin at a fixed date, so that a machine whose clock is behind accepts them.
 BEGIN = datetime(2025, 1, 1, tzinfo=UTC)
 DERIVED_CA_END = datetime(2065, 1, 1, tzinfo=UTC)
@@ -44,7 +44,7 @@ class Profile:
 
     common_name: str
     hosts: tuple[str, ...] = ()
-    serves: bool = False  # valid for a listening side as well
+    serves: bool = False  # valid for TLS servers as well as clients
     unit: str = ""
     lifetime: timedelta | None = None  # None: MACHINE_LIFETIME, and valid since BEGIN
 
@@ -104,14 +104,14 @@ def random_ca() -> Ca:
 
 def derived_ca(token: Token) -> Ca:
     """Return the CA that earlier installers derive from a token on every machine."""
-    # Twice as many bits as needed leave no number more likely than another.
+    # Using twice as many bits as needed makes the modulo bias negligible.
     number = int.from_bytes(hmac.digest(token.key, KEY_LABEL, "sha512"), "big")
     key = ec.derive_private_key(number % (ORDER - 1) + 1, ec.SECP256R1())
     return _self_signed(DERIVED_CA_NAME, key, DERIVED_CA_END)
 
 
 def is_signed_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
-    """Tell whether ``ca`` issued ``certificate``."""
+    """Return whether ``ca`` issued ``certificate``."""
     try:
         certificate.verify_directly_issued_by(ca)
     except (ValueError, TypeError, InvalidSignature):
@@ -137,7 +137,7 @@ def _self_signed(common_name: str, key: ec.EllipticCurvePrivateKey, end: datetim
     )
     try:
         return Ca(builder.sign(key, hashes.SHA256(), ecdsa_deterministic=True), key)
-    except UnsupportedAlgorithm:  # OpenSSL before 3.2: as good, only not the same bytes everywhere
+    except UnsupportedAlgorithm:  # before OpenSSL 3.2; equally valid, but not reproducible
         return Ca(builder.sign(key, hashes.SHA256()), key)
 
 

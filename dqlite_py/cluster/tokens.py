@@ -1,10 +1,10 @@
-"""The cluster's secret as operators see it: a printable token, and what is derived from it.
+"""The cluster token: a printable shared secret, and the key and id that are derived from it.
 
-Whoever knows the token may join and act as a member. It never travels: both sides prove that they
-know it (``cluster.join``).
+Any server that knows the token may join and act as a member. The join protocol never sends the
+token; both sides only prove that they know it (``cluster.join_protocol``).
 
-In full form, ``K10<SHA-256 of the authority's PEM>::server:<secret>`` (k3s's), a token also says
-which authority the servers' certificates are of.
+In k3s's full form, ``K10<SHA-256 of the CA's PEM>::server:<secret>``, a token also pins the CA that
+signed the servers' certificates.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from dqlite_py.records import dataclass
 GENERATED_BYTES = 32
 TEXT_MIN_LENGTH = 6
 TEXT_MAX_LENGTH = 512
-CA_TOKEN_MIN_LENGTH = 32  # where the token alone protects the key of a CA
-# Makes guessing a short token from recorded proofs slow; paid once at every start.
+CA_TOKEN_MIN_LENGTH = 32  # required where the token alone protects a CA's key
+# Slows down offline guessing of a short token from recorded proofs. The cost is paid once per
+# start.
 KEY_ROUNDS = 50_000
 KEY_SALT = b"dqlite-py cluster key 1"
 ID_LABEL = b"dqlite-py token id 1"
@@ -35,24 +36,27 @@ HASH_LENGTH = 64
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Token:
-    """A valid token. ``key`` authenticates joiners and peers; ``id`` names the token in public."""
+    """A validated cluster token.
 
-    text: str = field(repr=False)  # the secret alone
+    ``key`` authenticates joiners and peers, and ``id`` is its public identifier.
+    """
+
+    text: str = field(repr=False)  # the secret, without a CA pin
     key: bytes = field(repr=False)
     id: str
-    authority_sha256: str = ""  # in hexadecimal; empty: no authority is pinned
-    former: Token | None = field(default=None, repr=False)  # while members change it one by one
+    authority_sha256: str = ""  # in hexadecimal; empty if no CA is pinned
+    former: Token | None = field(default=None, repr=False)  # set during a rotation
 
     @property
     def accepted(self) -> tuple[Token, ...]:
-        """Return what proves a server, the newest first."""
+        """The tokens that other servers may use: this one and, in a rotation, the former one."""
         return (self,) if self.former is None else (self, self.former)
 
     @classmethod
     def parse(cls, given: str) -> Token:
-        """Return the token written as ``given``, in short or full form.
+        """Parse a token in short or full form, and derive its key and id.
 
-        Raises InvalidSetting if it can not be one.
+        Raises InvalidSetting if the text is not a valid token.
         """
         text, pin = _split(given)
         if not TEXT_MIN_LENGTH <= len(text) <= TEXT_MAX_LENGTH:
@@ -70,24 +74,24 @@ class Token:
 
     @classmethod
     def generate(cls, random_bytes: Callable[[int], bytes]) -> Token:
-        """Return a new token from ``random_bytes``, which must be fit for secrets."""
-        # Base 32 has no character that a shell or a command line could mistake for something.
+        """Return a new random token. ``random_bytes`` must be cryptographically secure."""
+        # Base 32 has no characters that are special to a shell or a flag parser.
         text = b32encode(random_bytes(GENERATED_BYTES)).decode("ascii").rstrip("=").lower()
         return cls.parse(text)
 
     def pinned_to(self, authority: bytes) -> str:
-        """Return the token in full form, pinning ``authority`` (PEM); in short form if empty."""
+        """Return the token's full form, which pins the CA bundle; without one, the short form."""
         if not authority:
             return self.text
         return f"{FULL_PREFIX}{sha256(authority).hexdigest()}::{FULL_USER}:{self.text}"
 
     def matches(self, other: Token) -> bool:
-        """Tell in constant time whether both are the same token."""
+        """Return whether both tokens have the same secret, comparing in constant time."""
         return hmac.compare_digest(self.key, other.key)
 
 
 def _split(given: str) -> tuple[str, str]:
-    """Return the secret of a token and the hash in front of it, if any."""
+    """Split a token into its secret and its CA hash, which is empty for the short form."""
     if not given.startswith(FULL_PREFIX) or "::" not in given:
         return given, ""
     pin, _, credentials = given.removeprefix(FULL_PREFIX).partition("::")

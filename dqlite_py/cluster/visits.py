@@ -1,17 +1,17 @@
-"""Visits: how a server without data speaks with one of which it knows nothing but a peer URL.
+"""Peer probes: single authenticated requests to a peer port, by servers that have no data yet.
 
-    visitor                                         host, on its peer port
+    prober                                         host, on its peer port
       | -- magic, version, nonce, token id ------>  |
-      | <- "challenge", nonce, proof -------------  |   "I know the key"
-      | -- "request", content, proof ------------>  |   "so do I, and I ask exactly this"
-      | <- "answer", content, proof --------------  |   "I answer exactly that"
+      | <- "challenge", nonce, proof -------------  |   proves that the host knows the key
+      | -- "request", content, proof ------------>  |   proves the same of the prober
+      | <- "answer", content, proof --------------  |   authenticates the response
 
-Each proof is an HMAC-SHA-256 under the token's key, over a label of its own, both nonces and the
-content as it travels. Where the peers' TLS verifies both sides, there need be no token: who could
-open the connection has proven itself, and the proofs only say that the bytes are whole. Either side
-may send ["rejected", why] instead and hang up.
+Each proof is an HMAC-SHA-256 under the token's key, over its own label, both nonces and the encoded
+content. With mutual TLS between peers no token is needed: the connection authenticates both sides,
+and the proofs only check integrity. Either side may instead send ["rejected", reason] and close the
+connection.
 
-Members of before there were visits hang up without a word.
+Members of releases without peer probes close the connection without a response.
 """
 
 from __future__ import annotations
@@ -36,9 +36,11 @@ from dqlite_py.seams import Network, Stream
 VERSION = 1
 FIRST_FRAME_BYTES = 4 << 10
 REQUEST_BYTES = 64 << 10
-ANSWER_BYTES = 4 << 20  # all members, at most 16 URLs each
-PROOF_TIMEOUT_S = 5.0  # until a visitor has proven itself
-LINGER_S = 1.0  # so long the host waits for the visitor to hang up; closing would lose the answer
+ANSWER_BYTES = 4 << 20  # enough for all members, with up to 16 URLs each
+PROOF_TIMEOUT_S = 5.0  # for the prober to authenticate
+# The host waits this long for the prober to close first, because closing could discard the
+# response.
+LINGER_S = 1.0
 REASON_LENGTH = 200
 
 _LABEL_CHALLENGE = b"dqlite-py visit 1: host answers challenge"
@@ -48,44 +50,48 @@ _LABEL_ANSWER = b"dqlite-py visit 1: host answers"
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """What proves a server: the token, or nothing where the connection itself is the proof."""
+    """The HMAC key of a peer probe: from the token, or a constant if TLS authenticates."""
 
-    token_id: str  # empty: certificates
+    token_id: str  # empty if certificates authenticate
     secret: bytes = field(repr=False)
 
     def proof(self, label: bytes, nonces: tuple[bytes, bytes], content: bytes = b"") -> bytes:
-        """Return the proof of ``content`` in one exchange."""
+        """Return the HMAC of ``content``, bound to a label and to the nonces of one exchange."""
         return hmac.digest(
             self.secret, unambiguous((label, *nonces, self.token_id, content)), "sha256"
         )
 
 
 CERTIFICATES = Key("", b"certificates")
-"""For peers whose TLS verifies both sides; not a secret."""
+"""The key for peers that authenticate by mutual TLS. It is not a secret."""
 
 
 def key_of(token: Token) -> Key:
-    """Return the key that whoever knows ``token`` has."""
+    """Return the probe key that is derived from ``token``."""
     return Key(token.id, token.key)
 
 
 Answering = Callable[[Key, list[Any]], Awaitable[list[Any]]]
-"""Returns the answer to a proven request, given by what the visitor has proven itself.
+"""Returns the response to an authenticated probe, given the key that the prober used and its
+request.
 
-Both are lists that msgpack carries, never empty.
+Request and response are non-empty lists of values that msgpack can encode.
 """
 
 
 class VisitRefused(ConnectionError):
-    """The host is there and does not speak with this server; the text says why."""
+    """The probed server is reachable but rejected this server, or failed to authenticate.
+
+    The message says why.
+    """
 
 
 async def visit(
     network: Network, url: str, key: Key, request: list[Any], random_bytes: Callable[[int], bytes]
 ) -> list[Any]:
-    """Ask the server at a peer URL one thing and return its proven answer.
+    """Send one request to the server at a peer URL, and return its authenticated response.
 
-    The caller bounds the time. Raises VisitRefused, or OSError where nobody answers.
+    The caller must apply a timeout. Raises ProbeRejected, or OSError if the server is unreachable.
     """
     stream = await network.connect(address_of(url))
     try:
@@ -106,7 +112,7 @@ async def visit(
 
 
 async def _challenged(stream: Stream, key: Key, own: bytes) -> bytes:
-    """Return the host's nonce once it has proven that it knows the key."""
+    """Read and verify the host's challenge, and return the host's nonce."""
     try:
         first = await read_body(stream, FIRST_FRAME_BYTES)
     except ConnectionError as error:
@@ -130,10 +136,10 @@ async def receive(
     random_bytes: Callable[[int], bytes],
     answer: Answering,
 ) -> None:
-    """Serve one visit whose first frame is ``first``; the caller closes the stream.
+    """Serve one peer probe whose first frame is ``first``. The caller closes the stream.
 
-    ``answer`` is asked once the visitor has proven itself, and bounds its own time. Raises
-    ConnectionError for a visitor that does not keep to the protocol, or is not let in.
+    ``handler`` is called once the prober has authenticated, and must apply its own timeout. Raises
+    ConnectionError if the prober violates the protocol or is rejected.
     """
     async with asyncio.timeout(PROOF_TIMEOUT_S):
         key, nonces, request = await _proven(stream, first, keys, random_bytes)
@@ -170,7 +176,7 @@ async def _proven(
 
 
 def _other_proof(token_id: str, keys: Sequence[Key]) -> str:
-    """Say what a visitor would have to show."""
+    """Return the rejection message for a prober whose credential matches none of ``keys``."""
     if token_id and any(one.token_id for one in keys):
         return "its --token is another one"
     if token_id:
@@ -185,7 +191,7 @@ async def _rejected(stream: Stream, reason: str) -> VisitRefused:
 
 
 async def _linger(stream: Stream) -> None:
-    """Wait for the other side to hang up."""
+    """Wait briefly for the other side to close the connection."""
     with suppress(TimeoutError, ConnectionError):
         async with asyncio.timeout(LINGER_S):
             await stream.read_exactly(1)

@@ -1,1 +1,1 @@
-"""One server process: its start, its ports, its services."""
+"""The composition of one server process: its startup, ports and services."""

@@ -1,4 +1,4 @@
-"""Whose data directory it is: a server's or a witness's. Neither can go on with the other's."""
+"""The check that servers and witnesses never open each other's data directories."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dqlite_py.journal.datadir import WITNESS_FILE, DataDir
 
 
 def require_kind(datadir: DataDir, *, witness: bool) -> None:
-    """Raise StartRefused if the directory is a server's and this a witness, or the other way."""
+    """Raise StartRefused if a witness opens a server's data directory, or the reverse."""
     if datadir.identity is None or datadir.has_document(WITNESS_FILE) is witness:
         return
     member, folder = f"{datadir.identity.member_id:x}", datadir.path
@@ -25,7 +25,10 @@ def require_kind(datadir: DataDir, *, witness: bool) -> None:
 
 
 def mark_kind(datadir: DataDir, *, witness: bool) -> None:
-    """Say whose data the directory will have; durable, and before the identity is there."""
+    """Durably record whether the data directory is a witness's.
+
+    Call this before storing the identity.
+    """
     if witness:
         datadir.store_document(WITNESS_FILE, {})
     else:

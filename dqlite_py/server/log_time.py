@@ -1,4 +1,4 @@
-"""When a member last followed its cluster, as the files of its log tell."""
+"""Preservation of the Raft log's mtime, which shows when a member last received an entry."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def log_time_kept(folder: str) -> Iterator[float]:
-    """Give the time of the log's last write in Unix seconds, and let its files keep it.
+    """Yield the Unix time of the log's last write, and restore that time on its files afterwards.
 
-    Opening and closing a log both write to it. With the earlier time restored, operators learn
-    until when a survivor followed its cluster, and not when it was last started or stopped.
+    Opening and closing a log both write to it. Restoring the time lets operators see until when a
+    surviving member was replicating, instead of when it was last started or stopped.
     """
     written_s = max(map(os.path.getmtime, _segments(folder)), default=0.0)
     try:

@@ -1,4 +1,4 @@
-"""Which cluster this server is a member of: that of its data directory, or one that it enters."""
+"""Server startup: opening the data directory, and creating or joining a cluster if needed."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """An open data directory with an identity, and the cluster's secret."""
+    """The result of startup: a member's open data directory, with its token and TLS settings."""
 
     datadir: DataDir
     token: Token
     mode: StartMode
     security: Security
-    origin: Origin | None  # how the cluster began, if this member knows it
-    former_clusters: frozenset[int] = frozenset()  # of which this one was made by a reset
+    origin: Origin | None  # how the cluster was created, if this member knows
+    former_clusters: frozenset[int] = frozenset()  # this cluster's ids before its resets
 
 
 async def enter_cluster(
@@ -56,14 +56,15 @@ async def enter_cluster(
     refused: Callable[[str], None] | None = None,
     stop: asyncio.Event | None = None,
 ) -> Membership:
-    """Open the data directory; found or join a cluster if it belongs to none. Existing data wins.
+    """Open the data directory, and create or join a cluster if it belongs to none.
 
-    Ordering: nothing is written before the ports are known to be free, and everything else is
-    durable before the identity, so that a start that was cut short begins again from nothing.
-    ``refused`` is told of failed TLS handshakes, see ``secure``. Once ``stop`` is set, a server
-    that still waits for others gives up with CancelledError. Raises StartRefused and its kin; the
-    lock is released then, and a directory that was made for this start is gone, unless others have
-    heard of it.
+    Existing data takes precedence over flags. Nothing is written before the ports are known to be
+    free. The identity is stored last, so that an interrupted start begins again from scratch.
+
+    ``on_tls_failure`` is called for failed TLS handshakes; see ``load_server_tls``. If ``stop`` is
+    set while the server is waiting for others, this raises CancelledError. On any error, such as
+    StartRefused or InvalidSetting, the directory's lock is released. After those two, a directory
+    that this start created is also removed, unless it has bootstrap files.
     """
     if config.reset.serves:
         from dqlite_py.server.reset import require_member
@@ -76,7 +77,7 @@ async def enter_cluster(
     try:
         require_kind(datadir, witness=config.join.witness)
         rollback.finish(datadir, disk)
-        restore.settle(datadir, disk)  # a crash may have come before it
+        restore.settle(datadir, disk)  # in case a crash interrupted a restore
         mode = start_mode(datadir.identity is not None, config.join)
         unused = [f"--{name}" for name in config.restore.given if mode is StartMode.RESUME]
         for flag in (*ignored_settings(mode, config.join), *unused):
@@ -91,7 +92,7 @@ async def enter_cluster(
             token, origin = beginning.token, beginning.origin
         return Membership(datadir, token, mode, security, origin, resets.former_clusters(datadir))
     except BaseException as error:
-        # Another process may have founded or joined a cluster here since it was looked at.
+        # Another process may have created or joined a cluster here since ``is_new`` was set.
         is_empty = is_new and datadir.identity is None and not is_known(datadir)
         if is_empty and isinstance(error, StartRefused | InvalidSetting):
             disk.rmtree(datadir.path)
@@ -100,7 +101,7 @@ async def enter_cluster(
 
 
 def _ignored(flag: str) -> str:
-    """Return what a flag for a first start does on a data directory that belongs to a cluster."""
+    """Return the log message for a first-start flag that existing data makes irrelevant."""
     if flag == "--server":  # see ``config.loading``
         return (
             "nobody is joined anew: the data directory belongs to a cluster; the flag still says "
@@ -110,7 +111,10 @@ def _ignored(flag: str) -> str:
 
 
 async def let_witness_join(config: ServerConfig, disk: Disk) -> None:
-    """Make the data directory that of a witness, if it is not yet; raise as ``enter_cluster``."""
+    """Join the cluster as a witness, unless the data directory already belongs to one.
+
+    Raises the same errors as ``open_or_join_cluster``.
+    """
     if config.reset.serves or config.reset.ends:
         raise StartRefused(reason="a witness has no data that a cluster could be made of")
     (await enter_cluster(config, disk)).datadir.close()
@@ -119,7 +123,7 @@ async def let_witness_join(config: ServerConfig, disk: Disk) -> None:
 async def _resume(
     config: ServerConfig, datadir: DataDir, disk: Disk, token: Token, security: Security
 ) -> None:
-    """Do what is left of a first start or a reset that was cut short, and reset if asked to."""
+    """Complete an interrupted first start or reset, and apply ``--force-new-cluster``."""
     forget_the_way(datadir)
     rollback.forget(datadir)
     resets.finish(datadir, disk)
@@ -130,13 +134,13 @@ async def _resume(
 
 
 async def reset_cluster(config: ServerConfig, disk: Disk) -> list[str]:
-    """Make a cluster of this member alone (``--cluster-reset``); return what to tell the operator.
+    """Run ``--cluster-reset``: make this member a cluster of its own, and return a report.
 
-    With ``--cluster-reset-restore-path`` the cluster gets the data of a backup. Raises StartRefused
-    and its kin. A reset is refused if one was done since the last normal start, because the flag
-    may have been left in a unit file.
+    With ``--cluster-reset-restore-path`` the new cluster gets the data of a backup. Raises
+    StartRefused, InvalidSetting or a storage error. A reset is refused if one was done since the
+    last normal start, because the flag may have been left in a unit file.
     """
-    from dqlite_py.server.reset import require_member, reset_alone  # few servers ever need these
+    from dqlite_py.server.reset import require_member, reset_alone  # imported late: rarely needed
     from dqlite_py.server.rollback import roll_back
 
     folder = config.member.data_dir
@@ -178,7 +182,7 @@ def _next_steps(folder: str) -> list[str]:
 async def _force(
     config: ServerConfig, datadir: DataDir, disk: Disk, token: Token, security: Security
 ) -> None:
-    """Make a cluster of this member before it serves, once (``--force-new-cluster``)."""
+    """Apply ``--force-new-cluster``: reset the cluster, unless an earlier start already did."""
     if resets.is_flagged(datadir):
         why = "it was done at an earlier start; leave the flag out"
         log.warning("flag ignored", extra={"flag": "--force-new-cluster", "reason": why})
@@ -198,9 +202,12 @@ async def _begin(
     mode: StartMode,
     stop: asyncio.Event | None,
 ) -> Beginning:
-    """Found or join a cluster, with the data of a snapshot if there is one for the new cluster."""
+    """Create or join a cluster and store the initial state.
+
+    A new cluster starts from ``--restore``, if given.
+    """
     if config.join.token and security.enrollment is not None:
-        # The other servers of --initial-cluster need the CA before the cluster can be founded.
+        # The other servers of --initial-cluster need the CA before the cluster can be created.
         security.serve_enrollment(Token.parse(config.join.token))
     staged = await _unless(stop, _staged(config, datadir, disk))
     first = FirstStart(
@@ -226,7 +233,7 @@ async def _begin(
 
 
 async def _staged(config: ServerConfig, datadir: DataDir, disk: Disk) -> Staged | None:
-    """Unpack the snapshot that the new cluster is to begin with, if there is one."""
+    """Unpack the snapshot of ``--restore`` into the data directory; None without that flag."""
     join = config.join
     if not join.restore:
         return None
@@ -244,7 +251,10 @@ async def _staged(config: ServerConfig, datadir: DataDir, disk: Disk) -> Staged 
 
 
 async def _unless(stop: asyncio.Event | None, work: Coroutine[Any, Any, T]) -> T:
-    """Return what ``work`` comes to; cancel it, and raise CancelledError, when ``stop`` is set."""
+    """Await ``work`` and return its result.
+
+    If ``stop`` is set first, cancel it and raise CancelledError.
+    """
     working = asyncio.ensure_future(work)
     waiting: list[asyncio.Future[Any]] = [working]
     if stop is not None:
@@ -269,7 +279,7 @@ def _tell(beginning: Beginning) -> None:
 
 
 async def require_ports(config: ServerConfig) -> None:
-    """Refuse to found or join a cluster that this server could not serve."""
+    """Raise StartRefused if one of the configured listen addresses is in use."""
     own, serving = config.member, config.serving
     places = []
     for setting, urls in (
@@ -280,7 +290,7 @@ async def require_ports(config: ServerConfig) -> None:
     ):
         for url in urls:
             endpoint = Endpoint.parse(setting, url)
-            if not endpoint.is_unix:  # a socket file that is there is replaced
+            if not endpoint.is_unix:  # an existing socket file is replaced
                 places.append(Place(endpoint.host, endpoint.port, setting))
     await require_free(places, reuse_port=serving.reuse_port)
 

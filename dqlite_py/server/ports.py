@@ -1,4 +1,4 @@
-"""Where a server listens for clients, for browsers and programs without gRPC, and for measuring."""
+"""The client, HTTP and metrics ports of a server, and the handlers behind them."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ REPLACED = "{0} can not be loaded: restart this server if its program was upgrad
 
 
 class SqlPages(PathHandler):
-    """SQL over HTTP. It is built for the first request: most servers have none."""
+    """Loads SQL over HTTP on the first request, because most servers never get one."""
 
     def __init__(
         self,
@@ -59,11 +59,14 @@ class SqlPages(PathHandler):
         self._pages: WebHandler | None = None
 
     def serves(self, path: str) -> bool:
-        """Tell whether ``path`` is one of rqlite's."""
+        """Return whether ``path`` belongs to SQL over HTTP."""
         return is_sql_path(path)
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Answer one request; raise BodyUnusable if the program was replaced meanwhile."""
+        """Serve one request.
+
+        Raises BodyUnusable if an upgrade has replaced the modules that are still to be imported.
+        """
         if self._pages is None:
             # The import takes 0.3 s of CPU time, for which the event loop would send no heartbeat.
             self._loading = self._loading or run_in_daemon_thread(_import_sql_http, "import")
@@ -88,7 +91,7 @@ def _import_sql_http() -> type[SqlOverHttp]:
 
 
 class Ports:
-    """The ports of one server, its member's peer port apart, and what is counted at them."""
+    """Owns all of a server's ports except the peer port, and binds the server's metrics."""
 
     def __init__(
         self,
@@ -141,14 +144,14 @@ class Ports:
         figures.bind(metrics, measured)
 
     def _callers(self, users: AuthService) -> WebCallers:
-        """Return what finds out who asks without gRPC, and whether a web page may."""
+        """Build the HTTP authenticator, with this server's host names and allowed origins."""
         serving = self._config.serving
         urls = (*self._config.member.advertise_client_urls, *serving.http_urls)
         names = {urlsplit(url).hostname or "" for url in urls}
         return WebCallers(users, serving.origins, names.union(map(str.lower, serving.hosts)))
 
     def _web(self, pages: Pages, callers: WebCallers) -> WebApp:
-        """Build the ports that serve no gRPC; return what the client port serves besides it."""
+        """Build the metrics and HTTP-only servers; return the client port's HTTP handler."""
         serving, table = self._config.serving, pages.table()
         metrics = WebApp(table, self._status)
         self._metrics = HttpServer(metrics, _call_failed, reuse_port=serving.reuse_port)
@@ -166,22 +169,22 @@ class Ports:
         self._http = HttpServer(
             web, _call_failed, reuse_port=serving.reuse_port, setting="listen-client-http-urls"
         )
-        # With a port of its own, joiners still know no other than the client port.
+        # Even with a separate HTTP port, joiners fetch /cacerts from the client port.
         return WebApp({"/cacerts": table["/cacerts"]}) if serving.http_urls else web
 
     async def open_for_metrics(self, tasks: asyncio.TaskGroup) -> None:
-        """Show metrics and health, which is of use long before clients are served."""
+        """Start serving metrics and health checks, before the server is ready for clients."""
         own = self._config.member
         try:
             await self._open_http(self._metrics, own.listen_metrics_urls, tasks)
         except StartRefused as error:
             if own.metrics_must_listen:
                 raise
-            # etcd's second server on a machine starts without a flag for this.
+            # As with etcd, a second server on one machine must start without a flag for this port.
             log.warning("no metrics port", extra={"reason": error.reason})
 
     async def open_for_clients(self, tasks: asyncio.TaskGroup) -> None:
-        """Serve clients; raises StartRefused if an address can not be had."""
+        """Start serving clients. Raises StartRefused if an address cannot be bound."""
         await self._open_http(self._http, self._config.serving.http_urls, tasks)
         endpoints = _endpoints(self._config.member.listen_client_urls)
         await self._clients.start(endpoints, self._tls, "listen-client-urls")
@@ -195,7 +198,7 @@ class Ports:
             await server.start(addresses, tasks, tls)
 
     async def close(self, grace_s: float) -> None:
-        """Accept no new calls, let running ones finish for ``grace_s``, then end them."""
+        """Accept no new calls, let running ones finish for ``grace_s``, then cancel them."""
         await self._clients.stop(grace_s)
         await self._metrics.stop()
         await self._http.stop()

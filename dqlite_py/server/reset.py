@@ -25,10 +25,10 @@ from dqlite_py.system.network import TcpNetwork
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """The outcome of a reset."""
+    """The outcome of a cluster reset, as reported to the operator."""
 
     survivor: Survivor
-    written: str  # when its log was last written
+    written: str  # formatted for the report
     cluster_id: int
     probes: Sequence[Probe]
 
@@ -85,9 +85,9 @@ def require_member(config: ServerConfig, disk: Disk) -> None:
 async def reset_alone(
     config: ServerConfig, datadir: DataDir, disk: Disk, token: Token, security: Security
 ) -> Reset:
-    """Make the member of ``datadir`` a cluster of its own, unless another member shows it is wrong.
+    """Make the member in ``datadir`` a cluster of its own, unless probes show that is unsafe.
 
-    Raises StartRefused, having changed nothing, and CorruptFile and its kin.
+    Raises StartRefused, in which case nothing has changed, or a storage error such as CorruptFile.
     """
     with log_time_kept(datadir.raft_path) as written_s:
         survivor = resets.examine(datadir, disk)

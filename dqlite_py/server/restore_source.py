@@ -13,9 +13,12 @@ from dqlite_py.errors import InvalidSetting
 
 
 def backup_of(config: ServerConfig, path: str) -> Backup:
-    """Return the point in ``path`` to restore. Raises InvalidSetting and SnapshotRefused.
+    """Return the backup at ``path`` with the point in time to restore.
 
-    A bare file name that does not exist here means that file in ``--snapshot-dir``, as in k3s.
+    Raises InvalidSetting and SnapshotRefused.
+
+    As in k3s, a bare file name that is not in the working directory refers to that file in
+    ``--snapshot-dir``.
     """
     storage.require_usable(path)
     if not os.path.dirname(path) and not os.path.exists(path):

@@ -35,10 +35,10 @@ log = logging.getLogger(__name__)
 async def roll_back(
     config: ServerConfig, datadir: DataDir, disk: Disk, token: Token, security: Security
 ) -> list[str]:
-    """Replace the member's data with a backup, as a new cluster; return the operator's report.
+    """Replace the member's data with a backup, as a new cluster, and return a report.
 
-    Blocks the event loop, which has nothing else to do. Raises StartRefused and its kin; the
-    member is unchanged unless the error is DiskFailed, after which the command can be repeated.
+    Blocks the event loop, which has nothing else to do. After StartRefused or any other error the
+    member is unchanged, except after DiskFailed; the command can then be repeated.
     """
     assert datadir.identity is not None
     backup = backup_of(config, config.reset.restore_path)
@@ -88,7 +88,7 @@ def _members(datadir: DataDir, disk: Disk) -> Sequence[Member]:
 def _beginning(
     config: ServerConfig, datadir: DataDir, members: Sequence[Member], token: Token
 ) -> Beginning:
-    """Return a new cluster that consists of this member.
+    """Return the initial state of a new cluster that consists of this member.
 
     The member keeps its id: the old members dial that id, and so learn that they were removed.
     """
@@ -106,7 +106,7 @@ def _beginning(
 
 
 def _fingerprint(manifest: Manifest, revisions: Revisions) -> str:
-    """Identify the state that a rollback produces."""
+    """Return a hash of the state that a rollback produces, to recognize a repeated command."""
     databases = [(one.name, one.sha256, one.quota_bytes) for one in manifest.databases]
     facts = manifest.origin.cluster_id, manifest.origin.index, databases, revisions.bump
     return sha256(repr(facts).encode()).hexdigest()

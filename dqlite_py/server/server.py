@@ -1,4 +1,7 @@
-"""One server process, from its settings to its end. DESIGN.md says in which order it is built."""
+"""The lifecycle of one server: construction, serving and shutdown.
+
+DESIGN.md gives the order of the steps.
+"""
 
 from __future__ import annotations
 
@@ -34,30 +37,30 @@ log = logging.getLogger(__name__)
 
 STOP_GRACE_S = 1.0
 HAND_OVER_S = 2.0
-FLUSH_LIMIT_S = 3.5  # from the start of a stop until the last changes are archived
-STOP_LIMIT_S = 4.0  # within the 5 s that a stop may take
+FLUSH_LIMIT_S = 3.5  # from the start of a shutdown until the last changes are archived
+STOP_LIMIT_S = 4.0  # a shutdown may take 5 s in total
 THREAD_JOIN_S = 2.0
 PUBLISH_RETRY_S = 0.1
 PUBLISH_AGAIN_S = 5.0
-WAIT_TOLD_AFTER_S = 3.0  # what lasts no longer belongs to starting and electing
+WAIT_TOLD_AFTER_S = 3.0  # shorter waits are normal during a start or an election
 REMOVED = "the member has been permanently removed from the cluster"
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """The program that a member runs in, as far as the member must know it."""
+    """The callbacks and settings of the program that runs a member, such as the CLI."""
 
-    opened: Callable[[Server], None]  # told once clients are served
-    ready: Callable[[], None] = lambda: None  # told once the member votes as well
+    opened: Callable[[Server], None]  # called when the client port is open
+    ready: Callable[[], None] = lambda: None  # called when the member is also a voter
     direct_readers: int = 0  # see ``ReplicaLimits``
 
 
 async def run_until(stop: asyncio.Event, config: ServerConfig, host: Host) -> int:
-    """Run a server until ``stop`` is set, and a few seconds more; return the exit code.
+    """Run a server until ``stop`` is set, shut it down, and return the exit code.
 
-    Leadership is handed over then, calls under way get a moment, nothing is lost. Signals, limits
-    and whatever else the process has belong to ``host``. Raises StartRefused and its kin when it
-    can not start, Fatal when it must not go on.
+    On shutdown the server transfers leadership and gives running calls a grace period; no data is
+    lost. Signals, resource limits and other process-wide state belong to ``host``. Raises
+    StartRefused or InvalidSetting if the server cannot start, and Fatal if it must not continue.
     """
     counts = ServerCounts()
     disk = TimedDisk(f"{config.member.data_dir}/raft", counts.wal_fsync_s.observe)
@@ -66,7 +69,7 @@ async def run_until(stop: asyncio.Event, config: ServerConfig, host: Host) -> in
     try:
         await asyncio.wait([serving, stopping], return_when=asyncio.FIRST_COMPLETED)
         if not serving.done():
-            # Joining or replaying may take long and does not look at ``stop``.
+            # Joining or replaying the log may take long and does not check ``stop``.
             await asyncio.wait([serving], timeout=STOP_LIMIT_S)
         if not serving.done():
             serving.cancel()
@@ -79,7 +82,7 @@ async def run_until(stop: asyncio.Event, config: ServerConfig, host: Host) -> in
 async def _build_and_run(
     config: ServerConfig, disk: TimedDisk, counts: ServerCounts, stop: asyncio.Event, host: Host
 ) -> int:
-    """Build a server from the inside out, and run it."""
+    """Build the server's components in dependency order, and run the server."""
     if config.join.witness:
         raise StartRefused(reason="a witness is a process of its own: `dqlite-py server --witness`")
     membership = await enter_cluster(config, disk, counts.tls_refused, stop)
@@ -150,7 +153,8 @@ def _replica_settings(
         warn=lambda event, fields: log.warning(event, extra=fields),
         machine_for=lambda record: SqlMachine(record.quota_bytes),
         product=PRODUCT_VERSION,
-        # Where others shall reach this member, if that was said: a default says nothing.
+        # Publish peer URLs only if they were configured; the default says nothing about
+        # reachability.
         peer_urls=() if peer_urls == DEFAULT_PEER_URLS else peer_urls,
         found_at=dict(config.join.initial_cluster),
         former_clusters=membership.former_clusters,
@@ -158,7 +162,7 @@ def _replica_settings(
 
 
 class Server:
-    """A built server; ``run`` is used once."""
+    """A fully constructed server. Call ``run`` once."""
 
     def __init__(
         self,
@@ -199,7 +203,10 @@ class Server:
         return main.result()
 
     async def _close(self) -> None:
-        """Let go of everything; an error here must not hide why the server stops."""
+        """Close the ports and the replica.
+
+        Errors are only logged, so that they do not hide the cause of the stop.
+        """
         try:
             await self._ports.close(0.0)
             with log_time_kept(self._membership.datadir.raft_path):
@@ -228,8 +235,8 @@ class Server:
             flush_by_s = asyncio.get_running_loop().time() + FLUSH_LIMIT_S
             if stopping.done():
                 await self._hand_over()
-            self._watching.cancel()  # ends the watch streams, which would outlive the grace
-            self.services.feeds.stop()  # likewise
+            self._watching.cancel()  # ends the watch streams, which would outlast the grace period
+            self.services.feeds.stop()  # ends the change feeds, for the same reason
             await self._ports.close(STOP_GRACE_S)
             await self.services.flush_backups(flush_by_s - asyncio.get_running_loop().time())
             if removed.done():
@@ -240,9 +247,10 @@ class Server:
                 future.cancel()
 
     async def _publish(self) -> None:
-        """Tell the cluster this member's name and URLs; ready once it votes.
+        """Publish this member's name and URLs, and signal readiness once it is a voter.
 
-        A learner serves next to nothing (etcd behaviour), so a new member is not ready before.
+        A learner serves almost no calls (etcd behaviour), so a new member is not ready until it is
+        promoted.
         """
         while True:
             if await self._is_published():
@@ -263,7 +271,7 @@ class Server:
         await self._publish_addresses()
 
     async def _is_published(self) -> bool:
-        """Bring the member list up to date; tell whether this member votes and is named in it."""
+        """Update this member's entry in the member list; return whether it is ready to serve."""
         own, replica = self._config.member, self.replica
         try:
             await replica.addresses.publish()
@@ -283,9 +291,10 @@ class Server:
         return not replica.is_learner or record.stays_learner
 
     async def _publish_addresses(self) -> None:
-        """Go on until the member list has the address of this member, if it has moved.
+        """Retry until the member list has this member's current peer URLs.
 
-        Another may be listed there that has moved too and has not said so yet.
+        The URLs may still be listed for another member that has also moved and has not published
+        its own yet.
         """
         while True:
             try:
@@ -298,7 +307,7 @@ class Server:
             await asyncio.sleep(PUBLISH_AGAIN_S)
 
     async def _explain(self) -> None:
-        """Until this member is ready, warn of what it waits for, and again when that changes."""
+        """Until this member is ready, log what it is waiting for whenever that changes."""
         told = None
         while True:
             await asyncio.sleep(WAIT_TOLD_AFTER_S)
@@ -309,7 +318,8 @@ class Server:
 
     def _why_removed(self) -> str:
         folder, join = self._config.member.data_dir, self._config.join
-        knows_others = join.server or len(join.initial_cluster) > 1  # by this same command line
+        # The same command line can rejoin.
+        knows_others = join.server or len(join.initial_cluster) > 1
         how = "again" if knows_others else "with --server and --token"
         return (
             f"{REMOVED}; to let this server join again as a new member, move {folder} away and "
@@ -317,7 +327,7 @@ class Server:
         )
 
     async def _hand_over(self) -> None:
-        """Give leadership away before stopping, if there is anybody to take it."""
+        """Transfer leadership before stopping, if this member is the leader and is not alone."""
         replica = self.replica
         if not replica.is_leader or len(replica.members()) < 2:
             return
@@ -331,7 +341,7 @@ class Server:
 
 
 def first_cause(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """Return the first error of a group of one cause."""
+    """Return the first exception in an exception group, descending into nested groups."""
     error: BaseException = group
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

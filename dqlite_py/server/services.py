@@ -1,7 +1,7 @@
-"""What works behind the calls of one server: its services, built on its replica.
+"""Construction of a server's services on top of its replica.
 
-Each method that begins with ``_serve`` builds what belongs together, and names its calls and what
-runs beside them. A new service is one more of them, called in the constructor.
+Each ``_serve_...`` method builds one group of services, and registers their routes and background
+tasks. To add a service, write another such method and call it from the constructor.
 """
 
 from __future__ import annotations
@@ -64,9 +64,10 @@ if TYPE_CHECKING:
 
 
 class Services:
-    """The services of one member, which ``calls`` brings behind one table of routes.
+    """The services of one member, and the route table that exposes them.
 
-    ``background`` is what runs beside the calls until it is cancelled; the caller owns the tasks.
+    ``background_tasks`` are coroutine functions that run until cancelled. The caller creates and
+    owns their tasks.
     """
 
     def __init__(
@@ -97,25 +98,26 @@ class Services:
         self._serve_admin(membership.security.upkeep.dates)
 
     def calls(self) -> dict[str, Route]:
-        """Return all calls, each behind the checks that are common to them."""
+        """Return the route table for clients, with every handler behind the access gate."""
         guard = self.gate.guard
         served = table(guard(self._calls))
         served |= table(guard(concurrency.routes(served)))
         return served | table(guard(reflection.routes(served)))
 
     def unguarded(self) -> dict[str, Callable[..., Any]]:
-        """Return the handlers of the calls, for this server itself."""
+        """Return the handlers by path without the access gate, for the server's own calls."""
         return {route.path: route.handler for route in self._calls}
 
     def _serve_users(self, signing: SigningKeys | None) -> AuthService:
-        """Serve users, roles and their tokens."""
+        """Build the Auth service: users, roles and auth tokens."""
         settings, replica, clock = self._config.authentication, self._replica, self._world.clock
         book, commands = self._machine.auth, AuthCommands(replica, self._machine)
         tokens: TokenKind
         if settings.jwt is not None:
-            from dqlite_py.auth.signed_tokens import SignedTokens  # only here: 9 MB of memory
+            # Imported late: it takes 9 MB of memory.
+            from dqlite_py.auth.signed_tokens import SignedTokens
 
-            assert signing is not None  # keys that do not do have been refused
+            assert signing is not None  # unusable keys have already failed the start
             tokens = SignedTokens(signing, ttl_s=settings.jwt.ttl_s, wall_s=clock.wall_s)
         else:
             random = self._world.random
@@ -135,7 +137,7 @@ class Services:
         return service
 
     def _serve_keys(self) -> None:
-        """Serve etcd's keyspace: keys, leases, and the upkeep of both."""
+        """Build the KV, Lease and Maintenance services, compaction and the corruption check."""
         replica, machine, limits = self._replica, self._machine, self._config.limits
         quota_bytes = limits.quota_backend_bytes
         quota = Quota(replica, machine, quota_bytes)
@@ -182,7 +184,10 @@ class Services:
         return [AutoCompactor(self._replica, self._machine, policy, now_s).run]
 
     def _serve_watches(self) -> None:
-        """Tell watchers of changes. A server ends the hub itself, before its calls finish."""
+        """Build the Watch service.
+
+        The server runs the hub itself, so that it can stop it before draining calls.
+        """
         config, machine = self._config, self._machine
         limits = WatchLimits(
             progress_interval_s=config.serving.progress_interval_s,
@@ -200,7 +205,7 @@ class Services:
             await self.hub.judge_again()
 
     def _serve_members(self, membership: Membership) -> None:
-        """Serve the list of members, and let servers into it."""
+        """Build the Cluster and Join services, the peer probe service and the learner promoter."""
         config, replica, random_bytes = self._config, self._replica, self._world.random.randbytes
         token = membership.token
         joins = JoinService(replica, token, self._world.clock, random_bytes)
@@ -218,7 +223,7 @@ class Services:
         self.background.append(Promoter(replica).run)
 
     def _serve_databases(self) -> None:
-        """Serve the databases beside etcd's, and queries over etcd's own."""
+        """Build the SQL service, which serves user databases and queries over the etcd keyspace."""
         limits = self._config.limits
         service = SqlService(
             self._replica,
@@ -231,11 +236,11 @@ class Services:
         )
         self.feeds = service.feeds
         self._calls += sql.routes(service, self.gate.as_caller)
-        # The same calls for the program that this member runs in.
+        # The same routes, for the program that embeds this member.
         self.owned_sql = partial(sql.owned, service, self.users.audit)
 
     def _serve_admin(self, dates: CertificateDates) -> None:
-        """Serve snapshots of all databases, and save some by itself."""
+        """Build the Admin service and, if configured, scheduled snapshots and log archiving."""
         own, clock = self._config.member, self._world.clock
         saver = Saver(self._replica, PRODUCT_VERSION)
         self._calls += admin.AdminHandlers(
@@ -243,7 +248,8 @@ class Services:
         ).routes()
         plan = self._config.snapshots
         if plan.schedule or plan.record_every_s:
-            from dqlite_py.backup.service import BackupService  # only here: it costs start time
+            # Imported late to keep the start fast.
+            from dqlite_py.backup.service import BackupService
 
             self._backup = BackupService(self._replica, saver, plan, own, clock, self.backups)
             self.background.append(self._backup.run)
@@ -254,9 +260,10 @@ class Services:
             await self._backup.flush(timeout_s)
 
     async def check_before_serving(self) -> None:
-        """Compare this member's data with the others', if that is asked for.
+        """Compare this member's data with the other members', if the initial check is enabled.
 
-        Raises StartRefused when they differ: which of them is right nobody can tell.
+        Raises StartRefused if the data differs, because the server cannot know which copy is
+        correct.
         """
         if self._config.upkeep.compares_at_start and await self._corruption.differs_from_others():
             raise StartRefused(

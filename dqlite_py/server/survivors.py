@@ -50,7 +50,7 @@ class Probe:
     url: str
     state: State
     error: str = ""  # why the connection or the handshake failed
-    log: LogExtent | None = None  # None unless it is running a version that reports it
+    log: LogExtent | None = None  # None unless the member runs and reports its log
 
     @property
     def label(self) -> str:
@@ -167,9 +167,10 @@ def objection_to_reset(survivor: Survivor, probes: Sequence[Probe]) -> str:
 
 
 def _can_catch_up(server: LogExtent, witness: LogExtent) -> bool:
-    """Whether the witness still has every entry that the server lacks.
+    """Return whether the witness still has every entry that the server lacks.
 
-    A server whose log ends in an older term than the witness's begins has a diverged tail.
+    If the server's log ends in an older term than the witness's log starts in, the server's tail
+    has diverged.
     """
     return server.last_index >= witness.start_index and server.last_term >= witness.start_term
 

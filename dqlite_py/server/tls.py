@@ -1,4 +1,4 @@
-"""From settings to the TLS contexts of one server: for its clients, its peers, and joining."""
+"""Construction of a server's TLS contexts for clients, for peers and for joining."""
 
 from __future__ import annotations
 
@@ -54,11 +54,14 @@ PORTS = ("client", "peer")
 CLIENT_ALPN = ("h2", "http/1.1")
 VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 OwnPair = Callable[[], tuple[str, str]]
-"""Keeps a pair of the server's own, or makes it; returns its paths or raises DiskFailed."""
+"""Creates or renews a self-signed key pair if necessary, and returns its two paths.
+
+Raises DiskFailed.
+"""
 
 
 class ClientAuthority:
-    """The bundle that vouches for the certificate of the client port, as the files are now."""
+    """The CA bundle that verifies the client port's certificate, reloaded when the files change."""
 
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
@@ -66,12 +69,15 @@ class ClientAuthority:
         self._bundle = b""
 
     def pem(self) -> bytes:
-        """Return the bundle, empty if there is none; what was found last if a file is away."""
+        """Return the bundle as PEM, empty if there is none.
+
+        While a file is unreadable, return the last bundle.
+        """
         found = stamp(self._files.paths())
         if found != self._seen:
             try:
                 self._bundle = find_authority(self._files)
-            except ValueError as error:  # in the middle of a renewal
+            except ValueError as error:  # the files are being renewed
                 log.warning("the authority can not be told", extra={"reason": str(error)})
             self._seen = found
         return self._bundle
@@ -79,18 +85,21 @@ class ClientAuthority:
 
 @dataclass(frozen=True, slots=True)
 class Security:
-    """What connections are made under; None where there is no TLS."""
+    """A server's TLS contexts and related keys. A context is None if its port does not use TLS."""
 
     clients: ssl.SSLContext | None
-    authority: ClientAuthority | None  # of ``clients``
+    authority: ClientAuthority | None  # verifies the client port
     peers: NetworkTls | None
-    joining: TlsFiles  # what is shown to a server that is joined through, and trusted
-    upkeep: Upkeep  # of all these files, while the server runs
-    signing: SigningKeys | None = None  # of JSON web tokens
+    joining: TlsFiles  # the certificate and CAs for calling another member's client port
+    upkeep: Upkeep  # watches and renews the files while the server runs
+    signing: SigningKeys | None = None
     enrollment: EnrollmentService | None = None  # only with the certificates of install.sh
 
     def serve_enrollment(self, token: Token, view: MemberView | None = None) -> None:
-        """Serve machines that know ``token``; ``view`` is None until the member runs."""
+        """Start serving enrollment requests that prove ``token``.
+
+        ``member_info`` is None until the member runs.
+        """
         if self.enrollment is not None:
             self.enrollment.token, self.enrollment.view = token, view
 
@@ -101,11 +110,11 @@ def secure(
     disk: Disk,
     refused: Callable[[str], None] | None = None,
 ) -> Security:
-    """Read the files that the settings name, or make them where the settings say so.
+    """Load the configured certificates and keys, or generate self-signed ones for auto TLS.
 
-    Certificates of the server's own making lie in ``pki/`` of the data directory, which is open.
-    Settings without effect are logged. ``refused`` is told of each failed handshake whose it was,
-    ``client`` or ``peer``. Raises StartRefused naming the file that does not do, and DiskFailed.
+    Generated certificates are stored in ``pki/`` of the open data directory. Settings that have no
+    effect are logged. ``on_tls_failure`` is called with ``client`` or ``peer`` for each failed
+    handshake. Raises StartRefused, naming the unusable file, and DiskFailed.
     """
     own, settings = config.member, config.security
     for line in without_effect(settings, own.listen_client_urls, own.listen_peer_urls):
@@ -143,7 +152,10 @@ def secure(
 def _periodic_work(
     clients: ssl.SSLContext | None, peers: NetworkTls | None, enrollment: EnrollmentService | None
 ) -> list[Callable[[], None]]:
-    """Return what closes the connections of removed CAs; enrollment requests trigger it too."""
+    """Return the periodic callbacks that close connections whose CA was removed.
+
+    Enrollment requests run them too.
+    """
     contexts = [clients] if peers is None else [clients, peers.listening, peers.dialling]
     work = [each.close_untrusted for each in contexts if isinstance(each, FollowingContext)]
     if enrollment is None:
@@ -153,7 +165,7 @@ def _periodic_work(
 
 
 def _watched(port: str, side: TlsConfig, files: TlsFiles) -> list[Watched]:
-    """Return the files of one side that have a date."""
+    """Return the files of one port that have an expiry date."""
     every = (
         Watched(port, SERVER, files.certificate),
         Watched(port, CLIENT, side.client_cert_file),
@@ -199,7 +211,7 @@ def _peers(
     dialling = client_context(
         _dialled_with(side, files),
         policy=policy,
-        # Nobody vouches for certificates that each member made for itself (etcd behaviour).
+        # No CA can verify the certificates that members generate for themselves (etcd behaviour).
         verify_server=side.has_pair,
         allowed=Allowed(side.allowed_names, side.allowed_hosts),
     )
@@ -207,21 +219,21 @@ def _peers(
 
 
 def joining_files(settings: SecurityConfig) -> TlsFiles:
-    """Return what a joiner shows to, and expects of, the client port of a member."""
+    """Return the certificate and the CAs that a joiner uses at a member's client port."""
     side = settings.client
     shown = TlsFiles(side.cert_file, side.key_file, side.trusted_ca_file)
     return _dialled_with(side, shown)
 
 
 def _dialled_with(side: TlsConfig, files: TlsFiles) -> TlsFiles:
-    """Return ``files`` with the pair for dialling, which may be one of its own."""
+    """Return the TLS files for outgoing connections, preferring the client certificate."""
     if not side.client_cert_file:
         return TlsFiles(files.certificate, files.key, files.authorities)
     return TlsFiles(side.client_cert_file, side.client_key_file, files.authorities)
 
 
 def _own_pairs(config: ServerConfig, datadir: DataDir) -> dict[str, OwnPair]:
-    """Return what makes the pairs of the sides that are to have one of the server's own."""
+    """Return a factory of self-signed key pairs for each port that uses auto TLS, by port name."""
     own, settings = config.member, config.security
     client_urls = (*own.listen_client_urls, *own.advertise_client_urls, *own.listen_metrics_urls)
     peer_urls = (*own.listen_peer_urls, *own.advertise_peer_urls)
@@ -238,7 +250,7 @@ def _own_pairs(config: ServerConfig, datadir: DataDir) -> dict[str, OwnPair]:
 def _ensure_pair(
     folder: str, port: str, urls: Sequence[str], validity_years: int
 ) -> tuple[str, str]:
-    # Only here is the package that signs certificates needed.
+    # Imported late: only auto TLS needs `cryptography`.
     from dqlite_py.system.tls.self_signed import ensure_pair, now_utc
 
     endpoints = [Endpoint.parse("listen-urls", url) for url in urls]
@@ -261,16 +273,16 @@ def _ensure_pair(
 
 
 def _files(side: TlsConfig, own: OwnPair | None) -> TlsFiles:
-    """Return the files of one side; a pair that was given goes before one of our own."""
+    """Return one port's TLS files: the self-signed pair of ``own``, or the configured pair."""
     certificate, key = (side.cert_file, side.key_file) if own is None else own()
     return TlsFiles(certificate, key, side.trusted_ca_file, side.crl_file)
 
 
 def _signing(settings: JwtConfig | None) -> SigningKeys | None:
-    """Read the keys of tokens; raise StartRefused, naming what is wrong with them."""
+    """Load the keys that sign JSON web tokens; raise StartRefused if they are unusable."""
     if settings is None:
         return None
-    # Cryptography takes 9 MB of memory, which members without such tokens need not spend.
+    # `cryptography` takes 9 MB of memory, which servers without such tokens should not spend.
     from dqlite_py.auth.signed_tokens import KeyUnusable, signing_keys
 
     try:
@@ -291,7 +303,7 @@ def _content(path: str) -> bytes:
 
 
 def _store_authority(disk: Disk, datadir: DataDir, bundle: bytes) -> None:
-    """Leave the bundle where ``dqlite-py token`` finds it; remove what is not true any more."""
+    """Store the CA bundle for ``dqlite-py token``, or remove the file if the bundle is empty."""
     path = datadir.authority_path
     try:
         if bundle and disk.exists(path) and disk.read(path) == bundle:
@@ -317,9 +329,9 @@ def _policy(settings: SecurityConfig) -> TlsPolicy:
 def without_effect(
     security: SecurityConfig, client: Sequence[str], peer: Sequence[str]
 ) -> list[str]:
-    """Return lines on settings without effect; ``client`` and ``peer`` are the listening URLs.
+    """Return a warning for each TLS setting that has no effect, in the same cases as etcd.
 
-    The cases are etcd's.
+    ``client`` and ``peer`` are the listen URLs of the two ports.
     """
     lines = []
     for side, kind, prefix, urls in (

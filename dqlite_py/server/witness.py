@@ -1,7 +1,7 @@
-"""One witness process: a member without databases and without clients, in 30 MB.
+"""The witness process: a voting member without databases or clients, in 30 MB of memory.
 
-It imports only what it runs: neither SQLite, nor gRPC's messages, nor the command line. So who has
-joined the cluster hands over to a process of its own (`cli/process.py`), which begins here.
+This module imports only what a witness runs: not SQLite, the gRPC messages or the command line.
+After joining the cluster, `cli/process.py` therefore starts a fresh process, which begins here.
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 log = logging.getLogger(__name__)
 
-RECENT_BYTES: Final = 256 << 10  # of the log, in memory
+RECENT_BYTES: Final = 256 << 10
 MESSAGE_BYTES: Final = 256 << 10
 MESSAGES_IN_FLIGHT: Final = 8
-ZEROED_BYTES: Final = 64 << 10  # at once, of the next segment
-SIGN_CALL: Final = "cluster.sign-of-life"  # as ``cluster.admission`` asks
+ZEROED_BYTES: Final = 64 << 10  # zeroed at a time in the next log segment
+SIGN_CALL: Final = "cluster.sign-of-life"  # the same call as in ``cluster.admission``
 PUBLISH_AGAIN_S: Final = 5.0
 THREAD_JOIN_S: Final = 2.0
 
 
 # --- the process ----------------------------------------------------------------------------------
 async def run_witness(config: ServerConfig, stop: asyncio.Event, ready: Callable[[], None]) -> int:
-    """Run the witness of a data directory that belongs to a cluster, until ``stop`` is set.
+    """Run a witness on a data directory that already belongs to a cluster, until ``stop`` is set.
 
-    ``ready`` is called once it votes. Raises StartRefused and its kin when it can not start, or has
-    been removed, and Fatal when it must not go on.
+    ``ready`` is called once the witness is a voter. Raises StartRefused if it cannot start or has
+    been removed, and Fatal if it must not continue.
     """
     disk = OsDisk()
     datadir = DataDir.open(disk, config.member.data_dir)
@@ -90,8 +90,8 @@ async def _open(
             election_ticks=raft.election_ticks,
             election_ticks_max=raft.election_ticks_max,
             pre_vote=raft.pre_vote,
-            # All that is on its way is in memory: entries to a server that lacks them, and those of
-            # a long log, which are looked through at a start.
+            # Small limits, because all entries in flight are held in memory: those sent to a
+            # lagging server, and those scanned at a start.
             message_bytes_max=MESSAGE_BYTES,
             appends_in_flight=MESSAGES_IN_FLIGHT,
             applying_bytes_max=MESSAGE_BYTES,
@@ -117,12 +117,12 @@ async def _open(
 
 
 async def _give_sign(_payload: bytes) -> bytes:
-    """Answer the leader, who asks whether this member is there."""
+    """Reply to the leader's liveness check."""
     return b""
 
 
 def _secrets(disk: Disk, datadir: DataDir) -> tuple[Token, Token | None]:
-    """Return the cluster's secret, and the former one while it is being changed."""
+    """Return the cluster token, and the former token if a rotation is in progress."""
     text = datadir.load_token()
     if text is None:
         raise CorruptFile(path=datadir.token_path, detail="the cluster's token is missing")
@@ -167,7 +167,7 @@ async def _serve(
 
 
 async def _become_ready(witness: Witness, ready: Callable[[], None]) -> None:
-    """Say once that this witness votes, then see that the others know where it is."""
+    """Signal readiness once this witness is a voter, then publish its peer URLs."""
     await witness.ready.wait()
     member, cluster = f"{witness.member_id:x}", f"{witness.cluster_id:x}"
     log.info("ready: this witness votes", extra={"member": member, "cluster": cluster})
@@ -183,7 +183,7 @@ async def _become_ready(witness: Witness, ready: Callable[[], None]) -> None:
         await asyncio.sleep(PUBLISH_AGAIN_S)
 
 
-# --- what others see of it ------------------------------------------------------------------------
+# --- health and metrics pages ---------------------------------------------------------------------
 REQUEST_BYTES: Final = 8 << 10
 REQUEST_S: Final = 5.0
 CONNECTIONS_MAX: Final = 16
@@ -203,10 +203,10 @@ NO_PAGE: Final = (
 
 
 class Pages:
-    """/health, /livez, /readyz, /metrics and /version, for whoever looks after the site.
+    """A minimal HTTP server for a witness's /health, /livez, /readyz, /metrics and /version.
 
-    One request a connection, and its body is not read: the server's own HTTP would be a tenth of
-    this process.
+    It serves one request per connection and never reads a body. The regular HTTP server would add a
+    tenth to the witness's memory.
     """
 
     def __init__(self, witness: Witness) -> None:
@@ -214,7 +214,7 @@ class Pages:
         self._open = 0
 
     async def serve(self, config: ServerConfig, security: Security) -> None:
-        """Serve until cancelled; raise StartRefused if an address that was asked for is taken."""
+        """Serve until cancelled. Raises StartRefused if a configured address is in use."""
         own, servers = config.member, []
         try:
             for url in own.listen_metrics_urls:
@@ -267,7 +267,7 @@ class Pages:
         return header.encode() + (b"" if method == "HEAD" else content)
 
     def page(self, path: str) -> tuple[str, str, str]:
-        """Return status, content type and content of a page."""
+        """Return the HTTP status, content type and body of the page at ``path``."""
         witness = self._witness
         if path == "/metrics":
             return "200 OK", TEXT, "".join(self._metrics())

@@ -1,1 +1,1 @@
-"""How a cluster is: for the status page, the terminal and whoever asks what is wrong."""
+"""Cluster diagnostics for the status page and for the `status` and `top` commands."""

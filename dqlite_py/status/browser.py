@@ -1,7 +1,7 @@
-"""Keys and tables as the status page shows them: a page at a time, large values cut.
+"""The status page's browser for keys and tables, with pagination and truncated values.
 
-Everything is read by the calls that clients make, so what a user may not read stays unseen. They
-ask for what this member has applied: a cluster without a leader can be looked at too.
+All reads use the same routes as clients, so a user's permissions apply. They read this member's
+local state, so a cluster without a leader can still be browsed.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from dqlite_py.status.contract import Parts
 QUERY: Final = "/dqlite.v1.SQL/Query"
 LIST: Final = "/dqlite.v1.SQL/ListDatabases"
 PAGE_ROWS: Final = 50
-COLUMNS: Final = 600  # of a table; each takes three of the 2,000 that a query may have
-CELL: Final = 200  # characters or bytes that a list shows of a value
-VALUE: Final = 64 << 10  # that are shown of one that was asked for
-BINARY: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")  # in a text that is none to read
-LAST: Final = "\U0010ffff"  # greater than any character that follows a prefix
-# In the order of keys, which they are stored in: the first ones are there at once.
+COLUMNS: Final = 600  # each takes three of a query's 2,000 result columns
+CELL: Final = 200  # of a value in a list
+VALUE: Final = 64 << 10  # of a value that is shown alone
+BINARY: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")  # text with these is shown as a blob
+LAST: Final = "\U0010ffff"  # sorts after any character that can follow a prefix
+# Keys are returned in storage order, so the first page needs no sort.
 KEYS: Final = "SELECT key, {value}, mod_revision FROM kv WHERE key >= ?1 AND key > ?2 AND key < ?3"
-# Keys that are no text come after all that are, as SQLite compares them.
+# In SQLite's order, binary keys come after all text keys.
 BINARY_KEYS: Final = (
     " UNION ALL SELECT key, {value}, mod_revision FROM kv WHERE key >= ?3 AND key > ?2"
 )
@@ -41,7 +41,10 @@ Row = Sequence[Any]
 
 
 class Browser:
-    """Reads on behalf of a call; raises Refused with what the server says."""
+    """Reads keys and tables with the credentials of a ``Call``.
+
+    Every method raises Refused with the server's error.
+    """
 
     def __init__(self, parts: Parts) -> None:
         self._query = parts.routes[QUERY]
@@ -49,7 +52,7 @@ class Browser:
         self._calls = parts.calls
 
     async def databases(self, call: Call, _asked: Asked) -> Any:
-        """Return the databases beside the keys, those that the caller may read."""
+        """Return the name and size of each user database that the caller may read."""
         found = await self._calls.run(self._list, call, sql_pb2.ListDatabasesRequest())
         return [{"name": one.name, "bytes": one.size_bytes} for one in found.databases]
 
@@ -59,7 +62,7 @@ class Browser:
         return [{"name": name, "kind": kind} for name, kind in rows]
 
     async def rows(self, call: Call, asked: Asked) -> Any:
-        """Return a page of a table: the rows behind those that were skipped, its first columns."""
+        """Return one page of a table's rows from the offset "skip", up to MAX_COLUMNS wide."""
         database, table = asked.get("database", ""), quoted(asked.get("table", ""))
         skipped = _count(asked.get("skip", "0"))
         columns, _ = await self._read(call, database, f"SELECT * FROM {table} LIMIT 0")  # noqa: S608
@@ -75,7 +78,7 @@ class Browser:
         }
 
     async def keys(self, call: Call, asked: Asked) -> Any:
-        """Return a page of keys that begin with a prefix, behind one of them."""
+        """Return one page of the keys that start with "prefix" and sort after the key "after"."""
         prefix, after = asked.get("prefix", ""), _key(asked.get("after", ""))
         sql = f"{KEYS if prefix else KEYS + BINARY_KEYS} LIMIT {PAGE_ROWS + 1}"
         sql = sql.format(value=_cut("value"))
@@ -88,7 +91,7 @@ class Browser:
         return {"keys": found, "more": len(rows) > PAGE_ROWS}
 
     async def value(self, call: Call, asked: Asked) -> Any:
-        """Return one key with its value."""
+        """Return one key with its value, revisions and lease."""
         key = _key(asked.get("key", ""))
         _, rows = await self._read(call, "etcd", ONE.format(value=_cut("value", VALUE)), key)
         if not rows:
@@ -106,7 +109,7 @@ class Browser:
     async def _read(
         self, call: Call, database: str, sql: str, *given: str | bytes
     ) -> tuple[list[str], list[Row]]:
-        """Return the names of the columns and the rows of a query."""
+        """Run a query on this member, and return its column names and rows."""
         values = [
             sql_pb2.Value(text=one) if isinstance(one, str) else sql_pb2.Value(blob=one)
             for one in given
@@ -133,9 +136,9 @@ class Browser:
 
 
 def _cut(column: str, most: int = CELL) -> str:
-    """Return what selects the type of a value, its beginning, and how many bytes it has.
+    """Return SQL that selects a column's type, its first ``max_bytes`` bytes and its full length.
 
-    As a text SQLite would end it at its first NUL.
+    The value is cast to a blob, because SQLite would end text at the first NUL.
     """
     data = f"CAST({column} AS BLOB)"
     shown = f"CASE WHEN typeof({column}) IN ('text', 'blob') THEN substr({data}, 1, {most})"
@@ -143,11 +146,11 @@ def _cut(column: str, most: int = CELL) -> str:
 
 
 def _cell(kind: str, value: Any, length: int | None) -> list[Any]:
-    """Return a value as the page gets it: its kind, what is shown, its length if that was cut."""
+    """Return a value as [kind, displayed text, full length if truncated or else 0]."""
     if not isinstance(value, bytes):
         return [kind, "NULL" if value is None else str(value), 0]
     whole = length if length and length > len(value) else 0
-    text = value.decode(errors="ignore")  # it may have been cut within a character
+    text = value.decode(errors="ignore")  # truncation may have split a character
     if kind == "text" and not BINARY.search(text):
         return ["text", text, whole]
     return ["blob", value.hex(), whole]
@@ -160,12 +163,12 @@ def _key_cell(key: str | bytes) -> list[Any]:
 
 
 def _id(key: str | bytes) -> str:
-    """Return a key as a query of this page names it."""
+    """Encode a text or binary key as a string for the page's URL parameters."""
     return f"t{key}" if isinstance(key, str) else f"x{key.hex()}"
 
 
 def _key(named: str) -> str | bytes:
-    """Return the key that ``_id`` has named. Raises Refused for anything else."""
+    """Decode a key that ``_encode_key`` encoded. Raises Refused for invalid input."""
     try:
         return bytes.fromhex(named[1:]) if named.startswith("x") else named[1:]
     except ValueError:

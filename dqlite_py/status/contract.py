@@ -14,17 +14,17 @@ from dqlite_py.replica.replica import Replica
 PAGE: Final = "/"
 ALIAS: Final = "/status"
 BELOW: Final = "/status/"
-REPORT: Final = "status.report"  # among the calls that members make of each other
+REPORT: Final = "status.report"
 
 Handlers = Mapping[str, Callable[[Any, Call], Awaitable[Any]]]
 
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """What the page is made of."""
+    """The server components that the status page reads from."""
 
     replica: Replica
     metrics: Metrics
-    own: Handlers  # the calls of this server, unguarded
-    routes: Mapping[str, Route]  # the same as clients make them
+    own: Handlers  # for this member's own report
+    routes: Mapping[str, Route]  # behind the access gate, for the data browser
     calls: Calls

@@ -16,7 +16,7 @@ _FULL_FACTOR: Final = 1.125
 
 
 def known_disks(servers: Iterable[tuple[int, DescribeResponse]]) -> dict[int, DiskSpace]:
-    """Return the disk of each member: as it describes it, else as another server has heard."""
+    """Return each member's disk space, preferring its own report to another server's."""
     disks: dict[int, DiskSpace] = {}
     for server_id, described in servers:
         for disk in described.disks:
@@ -26,7 +26,7 @@ def known_disks(servers: Iterable[tuple[int, DescribeResponse]]) -> dict[int, Di
 
 
 def is_low(disk: DiskSpace) -> bool:
-    """Return whether an operator should look at a disk."""
+    """Return whether a disk is so low on space that an operator should be warned."""
     return disk.available_bytes < LOW_FACTOR * disk.sql_floor_bytes
 
 
@@ -36,7 +36,7 @@ def refuses_keys(disk: DiskSpace) -> bool:
 
 
 def disk_finding(name: str, disk: DiskSpace, *, is_learner: bool) -> str:
-    """Return the finding about a disk that is low."""
+    """Return the finding about a disk that is low on space, with its effect and remedy."""
     state = f"nearly full, and SQL writes stop at {size_of(disk.sql_floor_bytes)}"
     if is_learner:
         state = "nearly full, and this learner will fall behind"

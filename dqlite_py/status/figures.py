@@ -1,4 +1,4 @@
-"""What is shown of a cluster: reports of its members side by side, in words and lines."""
+"""The dashboard of the status page and of `top`: tiles built from the members' reports."""
 
 from __future__ import annotations
 
@@ -25,31 +25,34 @@ from dqlite_py.status.samples import INTERVAL_S, KEPT
 from dqlite_py.status.wording import UNREACHED, duration_of, measure_of, number_of, size_of
 
 CLOCKS_APART_S: Final = 5.0
-HOUR_S: Final = (KEPT - 2) * INTERVAL_S  # between the first and the last sample, or one fewer
-FULL: Final = 0.8  # of a quota, or of open files
+HOUR_S: Final = (KEPT - 2) * INTERVAL_S  # the span of a full history, less one sample
+FULL: Final = 0.8  # of a quota, or of the limit on open files
 SLOW_SYNC_MS: Final = 100
-RECENT: Final = 20  # samples: five minutes
-BYTES: Final = "bytes"  # the only unit that is written in another way than numbers
+RECENT: Final = 20  # five minutes
+BYTES: Final = "bytes"  # the only unit with its own number format
 
 Line = Sequence[float | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """Something to show: a name, a value in words, a word about it, and its last hour."""
+    """One tile of the dashboard: a name, a formatted value, a remark and the last hour of samples.
+
+    The field names are JSON keys that the status page and `top` read.
+    """
 
     name: str
     value: str
     note: str = ""
     hour: Line = ()
-    unit: str = ""  # of the numbers in ``hour``
-    least: float = 1  # the smallest range that a plot shows
-    full: float | None = None  # how much of what there is room for is used, up to 1
+    unit: str = ""  # of the samples in ``hour``
+    least: float = 1  # the minimum range of the plot's y axis
+    full: float | None = None  # the used fraction of a capacity, from 0 to 1
     troubled: bool = False
 
 
 class Cluster:
-    """Puts reports side by side."""
+    """Combines the reports of all members into tiles and warnings."""
 
     def __init__(
         self, sight: Sight, reports: Mapping[int, Report], own: Report, now_s: float
@@ -58,7 +61,7 @@ class Cluster:
         self._reports = reports
         self._own = own
         self._now_s = now_s
-        # Samples of clocks that differ can not be compared.
+        # Samples from members with clock skew cannot be aligned.
         self._newest = max(one.newest for one in reports.values() if not self._is_apart(one))
         applied = {member_id: self._line(one, "applied") for member_id, one in reports.items()}
         self._applied = applied
@@ -70,7 +73,7 @@ class Cluster:
         return abs(one.wall_s - self._own.wall_s) > CLOCKS_APART_S
 
     def _line(self, one: Report, name: str) -> Line:
-        """Return an hour of a member, moved so that all end at the same sample."""
+        """Return a member's last hour of a series, aligned with those of the other members."""
         line = one.hour.get(name) or [None] * KEPT
         late = 0 if self._is_apart(one) else min(self._newest - one.newest, KEPT)
         return [*line[late:], *[None] * late]
@@ -84,7 +87,7 @@ class Cluster:
 
     # --- members ------------------------------------------------------------------------------
     def member(self, member: rpc_pb2.Member) -> dict[str, Any]:
-        """Return what is shown of a member."""
+        """Return a member's name, role, address, version and tiles, as JSON values."""
         answer, one = self._sight.answer_of(member.ID), self._reports.get(member.ID)
         silence = self._sight.silence_of(member)
         seen = next(iter(self._sight.seen(member.ID)), None)
@@ -104,7 +107,7 @@ class Cluster:
 
     def _of_member(self, member_id: int, one: Report) -> Iterable[Figure]:
         missing = committed(self._sight) - one.answer.status.raftAppliedIndex
-        # What was written within the last second is on its way.
+        # Entries written within the last second are still in flight and do not count as lag.
         pace = next((rate for rate in reversed(self._writes) if rate is not None), 0)
         behind = missing if missing > pace else 0
         lag: Line = [
@@ -130,9 +133,9 @@ class Cluster:
             least=5,
         )
 
-    # --- figures ------------------------------------------------------------------------------
+    # --- cluster tiles ----------------------------------------------------------------------------
     def figures(self) -> Iterable[Figure]:
-        """Yield what is shown of the cluster as a whole."""
+        """Yield the tiles that describe the cluster as a whole."""
         pace = next((rate for rate in reversed(self._writes) if rate is not None), None)
         yield Figure(
             "Writes",
@@ -176,7 +179,7 @@ class Cluster:
         yield from self._archive_lag()
 
     def _slow_calls(self) -> Figure:
-        """Return how many there were since when: what a server counted ends with it."""
+        """Return the tile of slow calls, noting any member that restarted during the period."""
         lines = {
             member_id: self._line(one, "slow_calls") for member_id, one in self._reports.items()
         }
@@ -217,7 +220,7 @@ class Cluster:
         )
 
     def _disk_space(self) -> Iterator[Figure]:
-        """Yield the disk that will refuse writes first, if any member reports its disk."""
+        """Yield the tile of the disk that will refuse writes first, if any is reported."""
         disks = self._sight.disks.values()
         if disks:
             disk = min(disks, key=lambda each: each.available_bytes - each.sql_floor_bytes)
@@ -250,7 +253,7 @@ class Cluster:
         )
 
     def _certificates(self) -> Figure:
-        """Return the certificate that ends first."""
+        """Return the tile of the certificate that expires first."""
         files = [
             (file.ends_s, file, name_of(self._sight, one.answer.member_id))
             for one in self._reports.values()
@@ -271,7 +274,7 @@ class Cluster:
         )
 
     def _snapshot(self) -> Figure:
-        """Return the newest scheduled snapshot of all members."""
+        """Return the tile of the newest scheduled snapshot of any member."""
         newest = max(self._reports.values(), key=lambda one: one.now.get("snapshot_s") or 0)
         saved_s = newest.now.get("snapshot_s") or 0
         destinations = self._destinations()
@@ -296,7 +299,7 @@ class Cluster:
         )
 
     def _archive_lag(self) -> Iterator[Figure]:
-        """Yield the largest lag of any member and destination, if changes are archived."""
+        """Yield the tile of the largest archive lag in the cluster, if changes are archived."""
         archives = [one for one in self._destinations() if one.archive_interval_s]
         if archives:
             worst = max(archives, key=lambda one: one.archive_lag_s)
@@ -316,7 +319,7 @@ class Cluster:
 
     # --- warnings -----------------------------------------------------------------------------
     def warnings(self) -> list[str]:
-        """Return what the hour and the figures show to be wrong, with what to do."""
+        """Return warnings with remedies about quotas, open files, slow disks and clock skew."""
         named: dict[str, list[str]] = {}
         for member_id, one in self._reports.items():
             for text in (*_short_of_room(one), *self._of_hour(one)):
@@ -338,7 +341,7 @@ class Cluster:
             )
 
     def _sync_ms(self, one: Report) -> float | None:
-        """Return what a sync has taken in the last minutes."""
+        """Return a member's mean fsync latency over five minutes, or None without samples."""
         syncs = _per_sync(self._line(one, "syncing_s"), self._line(one, "syncs"))
         recent = [value for value in syncs[-RECENT:] if value is not None]
         return sum(recent) / len(recent) if recent else None
@@ -361,7 +364,7 @@ def _short_of_room(one: Report) -> Iterator[str]:
 
 
 def _place(member: rpc_pb2.Member) -> str:
-    """Return where clients reach a member; of a witness, which has none, where the others do."""
+    """Return a member's client address or, for a witness, its peer address."""
     if member.isWitness and member.peerURLs:
         return Endpoint.parse("peer-urls", member.peerURLs[0]).address
     return next(iter(addresses(member)), "")
@@ -373,9 +376,9 @@ def _role(member: rpc_pb2.Member, answer: Answer | None, leader_id: int) -> str:
     return "learner" if member.isLearner else "witness" if member.isWitness else "follower"
 
 
-# --- lines of an hour -----------------------------------------------------------------------------
+# --- time series ----------------------------------------------------------------------------------
 def _merged(lines: Iterable[Line], pick: Callable[[list[float]], float]) -> list[float | None]:
-    """Return one line of several: what ``pick`` makes of the values that are known."""
+    """Merge several series by applying ``pick`` to the known values of each sample."""
     return [
         pick(known) if (known := [one for one in values if one is not None]) else None
         for values in zip(*lines, strict=True)
@@ -387,12 +390,12 @@ def _sum(values: list[float]) -> float:
 
 
 def _until_now(line: Line, value: float | None) -> Line:
-    """Return a line that ends with what is shown beside it, not with up to 15 s before."""
+    """Replace the last sample, which may be 15 s old, with the tile's current value."""
     return line if value is None else [*line[:-1], value]
 
 
 def _span_s(line: Line) -> int:
-    """Return how far back a line knows anything."""
+    """Return the seconds between the first known sample of a series and its end."""
     first = next((at for at, value in enumerate(line) if value is not None), KEPT - 1)
     return (KEPT - 1 - first) * INTERVAL_S
 
@@ -402,7 +405,7 @@ def _rate(before: float | None, now: float | None) -> float | None:
 
 
 def _steps(line: Line) -> list[float | None]:
-    """Return by how much a counter has risen; a server that started anew has begun at 0."""
+    """Return a counter's increase in each interval. A decrease means a restart from 0."""
     return [
         None,
         *(
@@ -417,7 +420,7 @@ def _rise(line: Line) -> float:
 
 
 def _per_sync(seconds: Line, counts: Line) -> list[float | None]:
-    """Return the milliseconds that each sync took, in each interval."""
+    """Return the mean fsync latency per interval, from counters of seconds and of fsyncs."""
     return [
         round(1000 * taken / count, 2) if taken is not None and count else None
         for taken, count in zip(_steps(seconds), _steps(counts), strict=True)

@@ -1,7 +1,7 @@
-"""What servers of a cluster say of themselves, and what is wrong with it.
+"""Diagnosis of a cluster from its servers' status reports. Each finding is one line with a remedy.
 
-Judged apart from how they were asked: ``dqlite-py status`` goes to their client ports, the status
-page asks the other members over the connections between them. One line each, with a remedy.
+The diagnosis does not depend on how the reports were collected: ``dqlite-py status`` queries the
+client ports, and the status page uses the peer connections.
 """
 
 from __future__ import annotations
@@ -27,39 +27,39 @@ from dqlite_py.system.escaping import printable
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What one server says."""
+    """One server's responses to the Status, MemberList and Describe calls."""
 
-    target: Any  # where it was asked; ``str()`` shows it
+    target: Any  # where it was queried; displayed with ``str()``
     status: rpc_pb2.StatusResponse
-    members: tuple[rpc_pb2.Member, ...]  # as it knows them; learners, and those who may not, none
-    is_earlier: bool  # it does not know Describe, like etcd
-    described: admin_pb2.DescribeResponse  # empty if it does not tell this caller
-    certificate: admin_pb2.DatedFile | None  # what it shows to clients
+    members: tuple[rpc_pb2.Member, ...]  # empty for a learner, or without permission
+    is_earlier: bool  # etcd and earlier releases have no Describe call
+    described: admin_pb2.DescribeResponse  # empty if the caller may not see it
+    certificate: admin_pb2.DatedFile | None  # the certificate that it presents to clients
 
     @property
     def member_id(self) -> int:
-        """Its id in its cluster."""
+        """The reporting server's member id."""
         return self.status.header.member_id
 
     @property
     def leads(self) -> bool:
-        """Whether it takes itself for the leader."""
+        """Whether the server considers itself the leader."""
         return self.status.leader == self.member_id
 
     @property
     def version(self) -> str:
-        """The version of this product that it runs, empty if it does not tell."""
+        """The dqlite-py version that the server runs; empty if it does not report one."""
         return self.described.version
 
     @property
     def last_log_index(self) -> int | None:
-        """The index of its last log entry, committed or not; None if it does not report one."""
+        """The index of the server's last log entry, committed or not; None if not reported."""
         return self.described.last_log_index if self.described.HasField("last_log_index") else None
 
 
 @dataclass(frozen=True, slots=True)
 class Silence:
-    """A server that did not answer, or not as it should."""
+    """A server whose status could not be obtained, with the reason and possibly a remedy."""
 
     target: Any
     reason: str
@@ -73,7 +73,7 @@ class Silence:
 
 @dataclass(frozen=True, slots=True)
 class Sight:
-    """Several servers at one moment."""
+    """The reports of the queried servers at one moment, and the servers that did not respond."""
 
     taken_s: float  # monotonic
     answers: tuple[Answer, ...]
@@ -81,7 +81,7 @@ class Sight:
 
     @property
     def members(self) -> tuple[rpc_pb2.Member, ...]:
-        """The member list of who knows the newest."""
+        """The member list of the server with the highest term and applied index."""
         knowing = [one for one in self.answers if one.members]
         newest = max(
             knowing,
@@ -92,20 +92,20 @@ class Sight:
 
     @property
     def disks(self) -> dict[int, admin_pb2.DiskSpace]:
-        """The disk of each member that has reported one."""
+        """The disk space of each member for which it was reported, by member id."""
         return known_disks((each.member_id, each.described) for each in self.answers)
 
     def name_of(self, answer: Answer) -> str:
-        """Return a server's name as it or, of a learner, another tells it; empty if none does."""
+        """Return a server's name from its own or the newest member list; empty if unknown."""
         known = (*answer.members, *self.members)
         return next((one.name for one in known if answer.member_id == one.ID), "")
 
     def answer_of(self, member_id: int) -> Answer | None:
-        """Return what a member says, None if it was not asked or is silent."""
+        """Return a member's report, or None if the member was not queried or did not respond."""
         return next((one for one in self.answers if one.member_id == member_id), None)
 
     def seen(self, member_id: int) -> list[admin_pb2.SeenMember]:
-        """Return a member as each of those who were asked sees it."""
+        """Return what each responding server reports about its peer ``member_id``."""
         return [
             seen for one in self.answers for seen in one.described.others if seen.id == member_id
         ]
@@ -115,24 +115,24 @@ class Sight:
         return any(one.connected for one in self.seen(member_id))
 
     def stays_learner(self, member_id: int) -> bool:
-        """Tell whether a member is a learner on purpose."""
+        """Return whether a member is a learner on purpose, which is not promoted automatically."""
         return any(member_id in one.described.standing_learners for one in self.answers)
 
     def silence_of(self, member: rpc_pb2.Member) -> Silence | None:
-        """Return why a member does not answer, None if it was not asked or does."""
+        """Return why a member did not respond, or None if it responded or was not queried."""
         places = addresses(member)
         return next((one for one in self.silences if str(one.target) in places), None)
 
 
 def addresses(member: rpc_pb2.Member) -> list[str]:
-    """Return where a member serves clients, as targets are shown."""
+    """Return a member's client URLs as addresses, in the format of a displayed target."""
     return [Endpoint.parse("client-urls", url).address for url in member.clientURLs]
 
 
-# --- what is wrong --------------------------------------------------------------------------------
+# --- findings -------------------------------------------------------------------------------------
 DAY_S: Final = 86_400
 ENDS_SOON_S: Final = 30 * DAY_S
-SHORT_LIFE_S: Final = 14 * DAY_S  # of certificates that only machines renew
+SHORT_LIFE_S: Final = 14 * DAY_S  # shorter lifetimes imply automatic renewal
 FLAGS: Final = {
     ("client", "server"): "--cert-file",
     ("client", "authority"): "--trusted-ca-file",
@@ -149,15 +149,18 @@ NO_LEADER: Final = "etcdserver: no leader"
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that is wrong."""
+    """One problem of the cluster, as a line of text that ends with the remedy."""
 
     text: str
-    passing: bool = False  # it may be over in a moment: an election, a join, entries on their way
-    elsewhere: bool = False  # the servers that were asked are well, and so is their cluster
+    passing: bool = False  # it may resolve itself, like an election, a join or lag
+    elsewhere: bool = False  # the queried servers and their cluster still work
 
 
 def findings(before: Sight, now: Sight, now_s: float) -> list[Finding]:
-    """Return what is wrong ``now``, at ``now_s`` Unix seconds; ``before`` shows what has moved."""
+    """Return the problems in the view ``now``, at Unix time ``now_s``.
+
+    ``before`` is an earlier view, which shows whether lagging members are catching up.
+    """
     found = [_silent(now, one) for one in now.silences]
     clusters = cluster_ids(now)
     if len(clusters) > 1:
@@ -171,18 +174,18 @@ def findings(before: Sight, now: Sight, now_s: float) -> list[Finding]:
 
 
 def cluster_ids(sight: Sight) -> list[int]:
-    """Return the ids of the clusters that the servers are of."""
+    """Return the distinct cluster ids of the responding servers, sorted."""
     return sorted({one.status.header.cluster_id for one in sight.answers})
 
 
 def name_of(sight: Sight, member_id: int) -> str:
-    """Return the name of a member, its id if it has none yet or nobody tells."""
+    """Return a member's printable name, or its hexadecimal id if the name is not known."""
     named = (one.name for one in sight.members if member_id == one.ID)
     return printable(next(named, "")) or f"{member_id:x}"
 
 
 def sqlite_versions(sight: Sight) -> dict[str, list[str]]:
-    """Return who runs on which version of SQLite, as far as anybody tells."""
+    """Return the names of the members by the SQLite version that they run, where that is known."""
     found: dict[str, list[str]] = {}
     for member in sight.members:
         answer = sight.answer_of(member.ID)
@@ -194,19 +197,19 @@ def sqlite_versions(sight: Sight) -> dict[str, list[str]]:
 
 
 def committed(sight: Sight) -> int:
-    """Return the highest index that anybody knows to be committed."""
+    """Return the highest commit index that any server reports."""
     return max((one.status.raftIndex for one in sight.answers), default=0)
 
 
 def _of_cluster(before: Sight, now: Sight, now_s: float) -> Iterator[Finding]:
-    """Yield what is wrong with servers that have one cluster id."""
-    camps: dict[int, Answer] = {}  # by leader: the leader, else somebody who follows it
+    """Yield the findings about a set of servers that share one cluster id."""
+    camps: dict[int, Answer] = {}  # by leader id: its own report, else a follower's
     for one in sorted(now.answers, key=lambda one: one.leads):
         if one.status.leader:
             camps[one.status.leader] = one
     if len(camps) > 1:
         yield _two_leaders(now, sorted(camps.values(), key=lambda one: one.status.raftTerm))
-        return  # they are behind nobody: they may have nothing in common
+        return  # lag is meaningless if the logs may have diverged
     yield from _leadership(now, now_s)
     yield from _unlisted(now)
     yield from _not_started(now)
@@ -226,7 +229,7 @@ def _silent(now: Sight, silence: Silence) -> Finding:
     if reason == NOBODY_LISTENS and now.is_connected(member.ID):
         reason = "nothing listens there, but other members are in contact with it"
         remedy = "restart it with --advertise-client-urls that clients reach, unless it is starting"
-        passing = True  # it may have ended just now, and the others notice a moment later
+        passing = True  # it may have just stopped, and its peers have not noticed yet
     elif not remedy and now.is_connected(member.ID):
         remedy = "see its log; other members are still connected to it"
     elif reason == NOBODY_LISTENS or not remedy:
@@ -279,9 +282,11 @@ def _apart(now: Sight, clusters: Sequence[int]) -> Finding:
 
 
 def _two_leaders(now: Sight, camps: Sequence[Answer]) -> Finding:
-    """Tell who has not heard of the next leader yet from clusters with one id.
+    """Return the finding for servers that name different leaders.
 
-    ``camps`` has one server for each leader, ordered by term.
+    Either one leader is stale, or two clusters have the same id.
+
+    ``by_leader`` has one report for each leader, ordered by term.
     """
     names = _places(now, camps)
     lists = {frozenset(member.ID for member in one.members) for one in camps if one.members}
@@ -301,7 +306,7 @@ def _two_leaders(now: Sight, camps: Sequence[Answer]) -> Finding:
 
 
 def _leadership(now: Sight, now_s: float) -> Iterator[Finding]:
-    """Yield that nobody leads, that some do not know who does, or that it may be over."""
+    """Yield a finding if the leader is missing, unknown to some servers, or lacks a quorum."""
     known = next((one.status.leader for one in now.answers if one.status.leader), 0)
     lost = [one for one in now.answers if not one.status.leader and not one.leads]
     voters = [one for one in now.members if not one.isLearner]
@@ -327,7 +332,7 @@ def _leadership(now: Sight, now_s: float) -> Iterator[Finding]:
 
 
 def quorum_of(voters: Sequence[rpc_pb2.Member]) -> int:
-    """Return how many of ``voters`` have to be there."""
+    """Return the number of ``voters`` that form a majority."""
     return len(voters) // 2 + 1
 
 
@@ -378,7 +383,7 @@ def _regain_quorum(now: Sight, missing: Sequence[rpc_pb2.Member], now_s: float) 
 
 
 def _unlisted(now: Sight) -> Iterator[Finding]:
-    """Yield the servers that are no members any more."""
+    """Yield a finding for each responding server that is no longer in the member list."""
     listed = {one.ID for one in now.members}
     for one in now.answers:
         if listed and one.member_id not in listed:
@@ -390,7 +395,7 @@ def _unlisted(now: Sight) -> Iterator[Finding]:
 
 
 def _not_started(now: Sight) -> Iterator[Finding]:
-    """Yield the members that were added and never came, and learners nobody has asked."""
+    """Yield findings for members that never started, and for learners that were not queried."""
     for one in now.members:
         name = name_of(now, one.ID)
         if not (one.clientURLs or one.isWitness) and now.answer_of(one.ID) is None:
@@ -413,7 +418,10 @@ def _asked(now: Sight, member: rpc_pb2.Member) -> bool:
 
 
 def _behind(before: Sight, now: Sight) -> Iterator[Finding]:
-    """Yield who lacks entries that were committed before, and learners that should vote."""
+    """Yield findings for lagging servers, and for learners that are ready for promotion.
+
+    A server lags if it has not applied what was already committed in ``before``.
+    """
     goal, newest = committed(before), committed(now)
     for one in now.answers:
         name, missing = _label(now, one), newest - one.status.raftAppliedIndex
@@ -431,7 +439,7 @@ def _behind(before: Sight, now: Sight) -> Iterator[Finding]:
 
 
 def _pace(before: Sight, now: Sight, one: Answer) -> str:
-    """Return how long a member that is behind will be so."""
+    """Return an estimate, as text, of when a lagging member will have caught up."""
     earlier = before.answer_of(one.member_id)
     passed_s = now.taken_s - before.taken_s
     gained = 0
@@ -457,9 +465,9 @@ def _low_disks(now: Sight) -> Iterator[Finding]:
 
 
 def _alarms(now: Sight) -> Iterator[Finding]:
-    """Yield each alarm once, and what else servers complain of.
+    """Yield each alarm once, and any other errors in the servers' Status responses.
 
-    The alarm of a full disk is left to the finding about that disk: it needs no disarming.
+    The alarm of a full disk is left to the finding about that disk, because it needs no disarming.
     """
     full = {member_id for member_id, disk in now.disks.items() if refuses_keys(disk)}
     said = dict.fromkeys(line for one in now.answers for line in one.status.errors)
@@ -495,7 +503,7 @@ def _way_out(kind: str, revision: int) -> str:
 
 
 def _unconnected(now: Sight) -> Iterator[Finding]:
-    """Yield the members that were not asked and that none of those asked has a connection to."""
+    """Yield a finding for each unqueried member that no queried server is connected to."""
     for member in now.members:
         seen = now.seen(member.ID)
         unheard = now.answer_of(member.ID) is None and now.silence_of(member) is None
@@ -521,7 +529,7 @@ def _unconnected(now: Sight) -> Iterator[Finding]:
 
 
 def _far_apart(now: Sight) -> Iterator[Finding]:
-    """Yield that members are too far from each other for their election timeout."""
+    """Yield a finding if the RTT between members is too high for their election timeout."""
     wanted_ms = {
         member.ID: max((one.election_timeout_wanted_ms for one in now.seen(member.ID)), default=0)
         for member in now.members
@@ -535,7 +543,7 @@ def _far_apart(now: Sight) -> Iterator[Finding]:
 
 
 def _versions(now: Sight) -> Iterator[Finding]:
-    """Yield that members run different versions of this product."""
+    """Yield a finding if the members run different dqlite-py versions."""
     told: dict[str, list[str]] = {}
     for one in now.answers:
         version = one.version or ("an earlier one" if one.is_earlier else "")
@@ -553,7 +561,10 @@ def _versions(now: Sight) -> Iterator[Finding]:
 
 
 def _certificates(now: Sight, now_s: float) -> Iterator[Finding]:
-    """Yield what has to be renewed: all that a server tells of, or what it shows to clients."""
+    """Yield a finding for each certificate that needs renewal.
+
+    If a server does not list its certificates, the one that it presents to clients is checked.
+    """
     for one in now.answers:
         shown = [] if one.certificate is None else [one.certificate]
         for file in one.described.files or shown:
@@ -570,10 +581,11 @@ def _certificates(now: Sight, now_s: float) -> Iterator[Finding]:
 
 
 def needs_renewal(file: admin_pb2.DatedFile, now_s: float) -> bool:
-    """Tell whether a certificate should have been renewed.
+    """Return whether a certificate or revocation list is due for renewal.
 
-    Within 30 days of its end; one of a short life in its last third, or it never would be well. A
-    list of revoked certificates is replaced all the time, so only when it has ended.
+    A certificate is due within 30 days of its expiry. A short-lived one is due only in the last
+    third of its lifetime, because it would otherwise always be due. Revocation lists are replaced
+    frequently, so they are due only once expired.
     """
     if file.kind == "revocations":
         return file.ends_s < now_s
@@ -587,12 +599,12 @@ def _within(sight: Sight, cluster_id: int) -> Sight:
 
 
 def _label(sight: Sight, answer: Answer) -> str:
-    """Return what an operator calls a server: its name, else where it was asked."""
+    """Return a server's name for messages, or its address if the name is unknown."""
     return printable(sight.name_of(answer)) or str(answer.target)
 
 
 def _places(sight: Sight, answers: Iterable[Answer]) -> str:
-    """Return servers with their addresses, where names need not differ."""
+    """Return servers as "name at address", for cases in which their names may be equal."""
     return _joined(f"{printable(sight.name_of(one)) or 'one'} at {one.target}" for one in answers)
 
 

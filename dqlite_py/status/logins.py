@@ -1,8 +1,8 @@
-"""Who may look at keys and rows on the status page.
+"""Login for the status page's data browser, which shows keys and rows.
 
-The port for metrics asks nobody who he is, so the page does. Where the cluster has users, it is
-they, with their permissions. Where it has none, whoever knows the cluster's token: he could join as
-a member and read everything anyway, and who merely reaches this port could not.
+The metrics port has no authentication, so the page has its own. If authentication is on, users log
+in and get their usual permissions. Otherwise the cluster token is the password, because anyone who
+has it could join as a member and read everything anyway.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from dqlite_py.status.contract import Parts
 from dqlite_py.system.audit import Outcome
 
 AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
-LASTS_S: Final = 3600.0  # a login with the token, after its last use
-MOST: Final = 100  # of them; the one unused for longest goes
+LASTS_S: Final = 3600.0  # for logins with the cluster token
+MOST: Final = 100  # the least recently used session is evicted
 CLEAR: Final = (
     "the cluster's token would travel in the clear here: come through `ssh -L`, or serve "
     "--listen-metrics-urls under https"
@@ -38,7 +38,7 @@ LOG_IN: Final = "log in first"
 
 
 class Logins:
-    """Hands out what a browser shows from then on, in its header ``authorization``."""
+    """Issues and checks the session tokens that browsers send in the Authorization header."""
 
     def __init__(self, parts: Parts, book: AuthBook, callers: WebCallers, token: Token) -> None:
         self._book = book
@@ -46,16 +46,19 @@ class Logins:
         self._route = parts.routes[AUTHENTICATE]
         self._calls = parts.calls
         self._tokens = token.accepted
-        self._used_s: dict[str, float] = {}  # by login with the token, the latest last
+        self._used_s: dict[str, float] = {}  # by session, least recently used first
 
     def wanted(self, request: WebRequest) -> dict[str, Any]:
-        """Return what a login needs: a user, or the token, and why neither would do."""
+        """Return whether login needs a user or the cluster token, and why it is closed, if so."""
         users = not self._book.is_off
         return {"users": users, "closed": "" if users or _is_private(request) else CLEAR}
 
     async def log_in(self, request: WebRequest, body: bytes) -> dict[str, str]:
-        """Return a new login for a name and password, or for the token. Raises Refused."""
-        self._callers.refuse_foreign(request)  # a page of another site shall not guess here
+        """Verify a user name and password, or the cluster token, and return a session token.
+
+        Raises Refused.
+        """
+        self._callers.refuse_foreign(request)  # so that other sites cannot guess passwords
         try:
             said = json.loads(body)
             asked = rpc_pb2.AuthenticateRequest(
@@ -81,12 +84,12 @@ class Logins:
         return {"login": login}
 
     def call(self, request: WebRequest) -> Call:
-        """Return the call that a request makes; raise Refused for one without a login."""
+        """Build the ``Call`` for a logged-in browser; raise Refused without a valid session."""
         self._callers.refuse_foreign(request)
         login = request.headers.get("authorization", "")
         if not login:
             raise Refused(Code.UNAUTHENTICATED, LOG_IN)
-        if not self._book.is_off:  # the gate of the calls finds out who it is
+        if not self._book.is_off:  # the access gate validates the token
             return Call({"authorization": login}, client=request.client)
         now_s = asyncio.get_running_loop().time()
         if now_s - self._used_s.pop(login, -LASTS_S) >= LASTS_S:
@@ -115,8 +118,8 @@ class Logins:
 
 
 def _is_private(request: WebRequest) -> bool:
-    """Tell whether nobody between the browser and here can read what it sends."""
+    """Return whether the request came over TLS, loopback or a Unix socket."""
     try:
         return request.secure or ip_address(request.client).is_loopback
-    except ValueError:  # a socket in the file system
+    except ValueError:  # a Unix socket
         return not request.client

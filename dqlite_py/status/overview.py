@@ -1,7 +1,6 @@
-"""The whole cluster as one member sees it, in words and numbers that are ready to be shown.
+"""The cluster overview: findings, members and tiles, which one member collects from all.
 
-The page and the terminal draw the same: findings first, then members, then figures, each with its
-last hour.
+The status page and `dqlite-py top` both render this data.
 """
 
 from __future__ import annotations
@@ -24,15 +23,17 @@ from dqlite_py.status.report import Report
 from dqlite_py.status.samples import INTERVAL_S
 from dqlite_py.status.wording import UNREACHED
 
-PATIENCE_S: Final = 2.0  # with a member that does not answer
-SHARED_S: Final = 1.0  # who asks within it gets what another one has got
-PAUSE_S: Final = 0.3  # after which it is looked again whether something has passed
+PATIENCE_S: Final = 2.0
+SHARED_S: Final = 1.0  # requests within this time share one result
+PAUSE_S: Final = 0.3  # before a transient finding is checked again
 
 
 class Overview:
-    """Looks at all members on behalf of who asks. Event loop only.
+    """Collects the reports of all members and builds the cluster overview.
 
-    Backup destinations and their errors are named only if ``detailed``.
+    Use only on the event loop.
+
+    Backup destinations and their errors are included only if ``detailed``.
     """
 
     def __init__(self, replica: Replica, *, detailed: bool) -> None:
@@ -43,7 +44,7 @@ class Overview:
         self._taken_s = -SHARED_S
 
     async def look(self) -> dict[str, Any]:
-        """Return what is to be shown, made of texts, numbers, lists and mappings."""
+        """Return the cluster overview as JSON values. The result is cached for ``CACHE_TTL_S``."""
         now_s = asyncio.get_running_loop().time
         async with self._turn:
             if now_s() - self._taken_s >= SHARED_S:
@@ -60,7 +61,7 @@ class Overview:
         return drawn(before, now, reports, self._replica.member_id, time.time())
 
     async def _ask(self) -> tuple[Sight, dict[int, Report]]:
-        """Ask all members for their reports."""
+        """Request the reports of all members concurrently."""
         taken_s = time.monotonic()
         members = self._replica.members()
         told = await asyncio.gather(*(self._of(one.id) for one in members))
@@ -72,13 +73,17 @@ class Overview:
                 reports[member.id] = report.read(packed, place)
                 if not self._detailed:
                     backup_health.redact(reports[member.id].answer.described)
-            elif packed and member.client_urls:  # of a witness the others tell
+            # A missing witness is reported through its peers' connections.
+            elif packed and member.client_urls:
                 silences.append(Silence(place, packed))
         answers = tuple(one.answer for one in reports.values())
         return Sight(taken_s, answers, tuple(silences)), reports
 
     async def _of(self, member_id: int) -> bytes | str:
-        """Return a member's report, or why there is none; nothing if its version has none."""
+        """Return a member's encoded report, or a string with the reason for the failure.
+
+        The string is empty if the member runs a version without reports.
+        """
         try:
             return await self._replica.call_member(member_id, REPORT, b"", PATIENCE_S)
         except PeerFailed:
@@ -92,9 +97,9 @@ class Overview:
 def drawn(
     before: Sight, now: Sight, reports: Mapping[int, Report], own_id: int, now_s: float
 ) -> dict[str, Any]:
-    """Return what is shown of a cluster, as ``own_id`` sees it at ``now_s`` Unix seconds.
+    """Build the overview as seen by the member ``own_id`` at Unix time ``now_s``.
 
-    ``before`` shows what has moved since.
+    ``before`` is an earlier view, which shows whether lagging members are catching up.
     """
     cluster = Cluster(now, reports, reports[own_id], now_s)
     texts = [*(one.text for one in findings(before, now, now_s)), *cluster.warnings()]
@@ -110,6 +115,6 @@ def drawn(
 
 
 def _parted(text: str) -> dict[str, str]:
-    """Return a finding as what is wrong and what to do about it."""
+    """Split a finding's text into the problem and the remedy."""
     what, _, remedy = text.rpartition(": ")
     return {"what": what or remedy, "remedy": remedy if what else ""}

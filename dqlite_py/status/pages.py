@@ -1,4 +1,4 @@
-"""What the paths of the status page answer: its files, the overview, and data behind a login."""
+"""The HTTP endpoints of the status page: static files, the overview and the data browser."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ TYPES: Final = {
     "svg": "image/svg+xml",
 }
 FILES: Final = ("data.html", "style.css", "dom.js", "plot.js", "status.js", "data.js", "icon.svg")
-# Nothing from elsewhere, no script or style inside a page, and no form or frame of another site.
+# Allows only this server's files: no inline script or style, no forms, and no framing by other
+# sites.
 POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
     "img-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -41,10 +42,10 @@ HEADERS: Final = (
 
 
 class StatusPages:
-    """Answers below the page's path. Only what ``Logins`` lets in sees keys and rows."""
+    """Serves the paths of the status page. Keys and rows require a login."""
 
     def __init__(self, parts: Parts, logins: Logins, callers: WebCallers) -> None:
-        self._overview = Overview(parts.replica, detailed=False)  # it needs no login
+        self._overview = Overview(parts.replica, detailed=False)  # the overview needs no login
         self._callers = callers
         self._logins = logins
         self._browser = Browser(parts)
@@ -55,7 +56,7 @@ class StatusPages:
         }
 
     async def answer(self, request: WebRequest, response: WebResponse) -> None:
-        """Answer one request."""
+        """Serve one request for the status page or a path below it."""
         body = await request.read(PAGE_BODY_BYTES)
         path = request.path
         if path == f"{BELOW}login":
@@ -73,7 +74,7 @@ class StatusPages:
         await send(response, answer)
 
     async def _now(self, request: WebRequest) -> Any:
-        self._callers.refuse_foreign(request)  # nor shall a page of another site read names here
+        self._callers.refuse_foreign(request)  # other sites must not read member names
         return await self._overview.look()
 
     async def _login(self, request: WebRequest, body: bytes) -> Answer:
@@ -102,7 +103,7 @@ class StatusPages:
 
 
 async def _told(work: Callable[[], Awaitable[Any]]) -> Answer:
-    """Return what ``work`` finds, or why it was refused."""
+    """Return the result of ``work`` as a JSON response, or a JSON error if it raises Refused."""
     try:
         return _json(await work())
     except Refused as refused:

@@ -1,4 +1,4 @@
-"""What a member tells another one that draws the whole cluster."""
+"""The report that a member sends to the member that builds the cluster overview."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dqlite_py.status.contract import Handlers
 from dqlite_py.status.findings import Answer
 from dqlite_py.status.samples import SERIES, Samples
 
-# What is told of the present only.
+# Metrics that are reported with their current value only, without a history.
 MORE: Final[Mapping[str, str]] = {
     "watchers_behind": "etcd_debugging_mvcc_slow_watcher_total",
     "databases": "dqlite_databases",
@@ -28,17 +28,20 @@ MORE: Final[Mapping[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """One member at one moment, and its last hour."""
+    """One member's status and current metrics, with its last hour of samples."""
 
     answer: Answer
-    now: Mapping[str, float | None]  # by the names of ``SERIES`` and ``MORE``
-    hour: Mapping[str, list[float | None]]  # see ``Samples.hour``
+    now: Mapping[str, float | None]  # keyed like ``SAMPLED_SERIES`` and ``CURRENT_ONLY_SERIES``
+    hour: Mapping[str, list[float | None]]  # see ``MetricHistory.last_hour``
     newest: int  # the number of the latest sample
-    wall_s: float  # by the clock of that member
+    wall_s: float  # Unix time on that member's clock
 
 
 async def tell(own: Handlers, metrics: Metrics, samples: Samples) -> bytes:
-    """Return this member's report, packed. ``own`` answers calls that nobody made."""
+    """Return this member's report as msgpack.
+
+    ``handlers`` are its own handlers, without the access gate.
+    """
     status = await own["/etcdserverpb.Maintenance/Status"](rpc_pb2.StatusRequest(), Call())
     listed = await own["/etcdserverpb.Cluster/MemberList"](rpc_pb2.MemberListRequest(), Call())
     described = await own["/dqlite.v1.Admin/Describe"](admin_pb2.DescribeRequest(), Call())
@@ -58,7 +61,7 @@ async def tell(own: Handlers, metrics: Metrics, samples: Samples) -> bytes:
 
 
 def read(packed: bytes, place: str) -> Report:
-    """Return the report of a member that serves clients at ``place``."""
+    """Decode the report of the member that serves clients at ``address``."""
     told = msgpack.unpackb(packed)
     answer = Answer(
         place,

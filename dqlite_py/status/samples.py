@@ -1,6 +1,6 @@
-"""What one member remembers of its last hour: a few numbers every 15 seconds.
+"""A member's metric history: a few values sampled every 15 seconds for the last hour.
 
-Members take them at the same time of day, so that they can be laid side by side.
+All members sample at the same wall-clock times, so that their histories can be compared.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import Final
 from dqlite_py.metrics.registry import Metrics
 
 INTERVAL_S: Final = 15
-KEPT: Final = 240  # an hour; 8 bytes each
+KEPT: Final = 240  # one hour, at 8 bytes per sample
 
-# What is remembered, and the series that it is.
+# The sampled values, and the metric that each is read from.
 SERIES: Final[Mapping[str, str]] = {
     "applied": "etcd_server_proposals_applied_total",
     "leads": "etcd_server_is_leader",
@@ -36,24 +36,27 @@ SERIES: Final[Mapping[str, str]] = {
 
 
 class Samples:
-    """A ring of samples. Event loop only; ``wall_s`` gives Unix seconds."""
+    """Ring buffers with the last hour of selected metrics. Use only on the event loop.
+
+    ``wall_s`` returns the Unix time in seconds.
+    """
 
     def __init__(self, metrics: Metrics, wall_s: Callable[[], float] = time.time) -> None:
         self._metrics = metrics
         self._wall_s = wall_s
         self._rings = {name: array("d", [nan]) * KEPT for name in SERIES}
-        self.newest = 0  # the number of the latest sample: intervals since 1970
+        self.newest = 0  # counted in intervals since 1970
 
     async def run(self) -> None:
-        """Take a sample at each full interval, until cancelled."""
+        """Take a sample at every multiple of the interval, until cancelled."""
         while True:
             await asyncio.sleep(INTERVAL_S - self._wall_s() % INTERVAL_S)
             self.take()
 
     def take(self) -> None:
-        """Remember how things are; what was not sampled in between stays unknown."""
+        """Record the current value of each metric, and mark skipped intervals as unknown."""
         number = round(self._wall_s() / INTERVAL_S)
-        # Where the clock was put back, the hour begins anew.
+        # If the clock was set back, the history restarts.
         skipped = number - self.newest if 0 <= number - self.newest < KEPT else KEPT
         for name, ring in self._rings.items():
             for one in range(number - skipped + 1, number):
@@ -63,13 +66,16 @@ class Samples:
         self.newest = number
 
     def hour(self) -> dict[str, list[float | None]]:
-        """Return what is remembered, the oldest first, the last of the sample ``newest``."""
+        """Return each metric's samples, oldest first, ending at ``newest_sample``.
+
+        Unknown samples are None.
+        """
         at = (self.newest + 1) % KEPT
         return {name: [*map(_told, ring[at:] + ring[:at])] for name, ring in self._rings.items()}
 
 
 def _told(value: float) -> float | None:
-    """Return a number as it is sent: most are whole, and shorter so."""
+    """Convert a sample for msgpack: NaN to None, and whole numbers to shorter integers."""
     if isnan(value):
         return None
     return int(value) if value.is_integer() else value

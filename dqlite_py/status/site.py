@@ -1,6 +1,6 @@
-"""The status page on the port for metrics, and what members tell each other for it.
+"""The entry point of the status page, and of the peer call that supplies its data.
 
-A server loads this at its start, and all that draws only when somebody looks.
+A server imports this module at start. The rendering modules are imported on the first request.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def lazy_overview(replica: Replica) -> Callable[[bool], Awaitable[dict[str, Any]
 
 
 class StatusSite(PathHandler):
-    """Serves the page, and keeps the samples. Event loop only."""
+    """Serves the status page and owns this member's metric history. Use only on the event loop."""
 
     def __init__(self, parts: Parts, users: AuthService, callers: WebCallers, token: Token) -> None:
         self._parts = parts
@@ -48,11 +48,11 @@ class StatusSite(PathHandler):
         parts.replica.register_call(REPORT, self._tell)
 
     def serves(self, path: str) -> bool:
-        """Tell whether ``path`` is the page's or below it."""
+        """Return whether ``path`` is the status page or below it."""
         return path in {PAGE, ALIAS} or path.startswith(BELOW)
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Answer one request."""
+        """Serve one request, loading the page's modules on first use."""
         if self._pages is None:
             from dqlite_py.status.logins import Logins
             from dqlite_py.status.pages import StatusPages
