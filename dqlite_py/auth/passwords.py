@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-MIN_COST, DEFAULT_COST, MAX_COST = 4, 10, 31
+MIN_COST, DEFAULT_COST = 4, 10
 MAX_PASSWORD_BYTES: Final = 72  # bcrypt ignores the rest
 MAX_WAITING: Final = 1024
 # Added to the threads' nice value. A larger one would starve logins on a busy machine.

@@ -150,9 +150,7 @@ class AuthService:
                 token = await self._tokens.assign(Caller(request.name, state.revision))
             except AuthOldRevision:
                 continue
-            response = rpc.AuthenticateResponse(token=token)
-            response.header.revision = self._commands.revision
-            return response
+            return rpc.AuthenticateResponse(header=self._header(), token=token)
         raise AuthOldRevision
 
     # --- changes -------------------------------------------------------------------------------
@@ -194,9 +192,9 @@ class AuthService:
     async def status(self, _request: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
         """Return whether authentication is enabled. Needs no permission, as in etcd 3.7."""
         state = await self.newest()
-        response = rpc.AuthStatusResponse(enabled=state.enabled, authRevision=state.revision)
-        response.header.revision = self._commands.revision
-        return response
+        return rpc.AuthStatusResponse(
+            header=self._header(), enabled=state.enabled, authRevision=state.revision
+        )
 
     async def user_get(
         self, request: rpc.AuthUserGetRequest, caller: Caller | None
@@ -211,9 +209,7 @@ class AuthService:
         user = state.users.get(request.name)
         if user is None:
             raise UserNotFound
-        response = rpc.AuthUserGetResponse(roles=user.roles)
-        response.header.revision = self._commands.revision
-        return response
+        return rpc.AuthUserGetResponse(header=self._header(), roles=user.roles)
 
     async def user_list(
         self, _request: rpc.AuthUserListRequest, caller: Caller | None
@@ -221,9 +217,7 @@ class AuthService:
         """Return the sorted names of all users. The caller must be root."""
         state = await self.newest()
         state.require_root(caller)
-        response = rpc.AuthUserListResponse(users=sorted(state.users))
-        response.header.revision = self._commands.revision
-        return response
+        return rpc.AuthUserListResponse(header=self._header(), users=sorted(state.users))
 
     async def role_get(
         self, request: rpc.AuthRoleGetRequest, caller: Caller | None
@@ -238,8 +232,7 @@ class AuthService:
         granted = state.roles.get(request.role)
         if granted is None:
             raise RoleNotFound
-        response = rpc.AuthRoleGetResponse()
-        response.header.revision = self._commands.revision
+        response = rpc.AuthRoleGetResponse(header=self._header())
         if request.role == ROOT:
             response.perm.add(permType=READWRITE, range_end=b"\x00")
         else:
@@ -255,9 +248,10 @@ class AuthService:
         """Return the sorted names of all roles. The caller must be root."""
         state = await self.newest()
         state.require_root(caller)
-        response = rpc.AuthRoleListResponse(roles=sorted(state.roles))
-        response.header.revision = self._commands.revision
-        return response
+        return rpc.AuthRoleListResponse(header=self._header(), roles=sorted(state.roles))
+
+    def _header(self) -> rpc.ResponseHeader:
+        return rpc.ResponseHeader(revision=self._commands.revision)
 
     async def newest(self) -> AuthState:
         """Return the auth state with every change that was acknowledged before this call."""

@@ -38,13 +38,11 @@ from dqlite_py.backup.encryption import (
     KeyRequired,
     Recipients,
 )
-from dqlite_py.backup.manifest import FORMAT as FORMAT
 from dqlite_py.backup.manifest import Manifest as Manifest
 from dqlite_py.backup.manifest import Origin as Origin
 from dqlite_py.backup.manifest import SavedDatabase as SavedDatabase
 from dqlite_py.backup.manifest import Sidecar
 from dqlite_py.backup.storage import SIDECAR_SUFFIX, FileMissing
-from dqlite_py.backup.storage import UNFINISHED_SUFFIX as UNFINISHED_SUFFIX
 from dqlite_py.backup.storage import SnapshotRefused as SnapshotRefused
 from dqlite_py.backup.storage import store_bytes as store_bytes
 from dqlite_py.backup.storage import write_paced as write_paced

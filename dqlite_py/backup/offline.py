@@ -18,8 +18,9 @@ from random import SystemRandom
 from typing import Final
 
 from dqlite_py.backup import archive, restore, rollback, s3, scratch
-from dqlite_py.backup.archive import Manifest, Origin, SnapshotRefused, Source
+from dqlite_py.backup.archive import Manifest, Origin, SnapshotRefused
 from dqlite_py.backup.encryption import NO_RECIPIENTS, Recipients
+from dqlite_py.backup.saving import sources_of
 from dqlite_py.cluster import ids
 from dqlite_py.cluster import reset as resets
 from dqlite_py.errors import CopyRefused, CorruptFile, DataDirInUse
@@ -197,11 +198,7 @@ async def _export(datadir: DataDir, origin: Origin, path: str, recipients: Recip
         workers.close()
         await workers.ended(_THREAD_JOIN_S)
     origin = replace(origin, index=copy.index, term=copy.term, changes_from=copy.changes_from)
-    sources = [
-        Source(record.name, file, record.quota_bytes, record.creation_index, copy.sha256[file])
-        for record, file in copy.files
-    ]
-    return archive.write(path, origin, sources, recipients=recipients)
+    return archive.write(path, origin, sources_of(copy), recipients=recipients)
 
 
 async def _replayed(replica: Replica, index: int) -> ClusterCopy:

@@ -16,6 +16,7 @@ from dqlite_py.backup.encryption import Recipients
 from dqlite_py.backup.threads import beside
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.loop.aside import Aside
+from dqlite_py.replica.export import ClusterCopy
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.space import SMALLEST_FLOORS
 from dqlite_py.system.disk import OsDisk
@@ -46,6 +47,14 @@ def _write(
                 f"up to {size_bytes} and leaves {kept_bytes >> 20} MiB free"
             )
     return archive.write(path, origin, sources, tick, recipients)
+
+
+def sources_of(copy: ClusterCopy) -> list[Source]:
+    """Return the database files of a replica's copy, as input for a snapshot."""
+    return [
+        Source(record.name, path, record.quota_bytes, record.creation_index, copy.sha256[path])
+        for record, path in copy.files
+    ]
 
 
 class Saver:
@@ -109,12 +118,6 @@ class Saver:
                 branch_index=branch_index,
                 has_reliable_time=now.is_reliable,
             )
-            yield (
-                origin,
-                [
-                    Source(one.name, path, one.quota_bytes, one.creation_index, copy.sha256[path])
-                    for one, path in copy.files
-                ],
-            )
+            yield origin, sources_of(copy)
         finally:
             copy.close()

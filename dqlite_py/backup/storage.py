@@ -209,9 +209,8 @@ def _probe(place: str) -> None:
             with _using_directory(place, "used for multipart uploads"):
                 s3.abort_upload(path, s3.start_upload(path))
                 s3.unfinished_uploads(place)
-    except (
-        SnapshotRefused
-    ) as error:  # the same fault gives the same text, whatever the probe's name
+    except SnapshotRefused as error:
+        # Mask the random name, so that the same fault always gives the same text.
         raise SnapshotRefused(reason=error.reason.replace(name, _PROBE_PREFIX + "*")) from error
     if not is_intact:
         raise SnapshotRefused(reason=f"{place} did not return a file that was just written to it")

@@ -15,15 +15,18 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import click
 import grpc
+from google.protobuf.message import Message
 
 from dqlite_py.pb import admin_pb2, kv_pb2, rpc_pb2
 from dqlite_py.records import dataclass
 
 # --- the client -----------------------------------------------------------------------------------
+R = TypeVar("R", bound=Message)
+
 CALL_TIMEOUT_S = 10.0
 PAGE_KEYS = 1000
 
@@ -46,25 +49,22 @@ class Server:
         self._channel.close()
 
     def call(
-        self, method: str, request: Any, response_type: Any, timeout_s: float = CALL_TIMEOUT_S
-    ) -> Any:
+        self, method: str, request: Any, response_type: type[R], timeout_s: float = CALL_TIMEOUT_S
+    ) -> R:
         """Make one unary call and return the response."""
         stub = self._channel.unary_unary(
             method,
             request_serializer=lambda message: message.SerializeToString(),
             response_deserializer=response_type.FromString,
         )
-        return stub(request, timeout=timeout_s)
+        return cast(R, stub(request, timeout=timeout_s))
 
     def put(
         self, key: str, value: str, lease: int = 0, timeout_s: float = CALL_TIMEOUT_S
     ) -> rpc_pb2.PutResponse:
         """Put one key."""
         request = rpc_pb2.PutRequest(key=key.encode(), value=value.encode(), lease=lease)
-        response: rpc_pb2.PutResponse = self.call(
-            "/etcdserverpb.KV/Put", request, rpc_pb2.PutResponse, timeout_s
-        )
-        return response
+        return self.call("/etcdserverpb.KV/Put", request, rpc_pb2.PutResponse, timeout_s)
 
     def get(self, key: str) -> str | None:
         """Return a key's value with a linearizable read, or None if the key does not exist."""
@@ -128,29 +128,26 @@ class Server:
 
     def status(self) -> rpc_pb2.StatusResponse:
         """Return this server's view of the cluster."""
-        response: rpc_pb2.StatusResponse = self.call(
+        return self.call(
             "/etcdserverpb.Maintenance/Status", rpc_pb2.StatusRequest(), rpc_pb2.StatusResponse
         )
-        return response
 
     def hash_kv(self, revision: int) -> rpc_pb2.HashKVResponse:
         """Return the hash over all keys and their history up to ``revision``."""
-        response: rpc_pb2.HashKVResponse = self.call(
+        return self.call(
             "/etcdserverpb.Maintenance/HashKV",
             rpc_pb2.HashKVRequest(revision=revision),
             rpc_pb2.HashKVResponse,
         )
-        return response
 
     def check(self) -> admin_pb2.CheckResponse:
         """Have the server checkpoint its databases and run an integrity check on them."""
-        response: admin_pb2.CheckResponse = self.call(
+        return self.call(
             "/dqlite.v1.Admin/Check",
             admin_pb2.CheckRequest(checkpoint=True),
             admin_pb2.CheckResponse,
             timeout_s=30.0,
         )
-        return response
 
     def watch(self, prefix: str) -> Watch:
         """Watch all keys under ``prefix``. Returns once the server has created the watch."""

@@ -24,6 +24,7 @@ from dqlite_py.cli.endpoints import (
     Target,
     has_endpoints_option,
 )
+from dqlite_py.config.loading import LOOPBACK_HOSTS
 from dqlite_py.errors import DqliteError
 from dqlite_py.http.h2 import frames
 from dqlite_py.records import dataclass
@@ -72,7 +73,6 @@ REMEDIES: Final = {
 
 
 PAGE_MAX_BYTES: Final = 1 << 16
-LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 WITNESS_PORT: Final = 2381  # the default of --listen-metrics-urls
 SILENT: Final = "it is connected to, and does not answer"
 CLIENT_PORT: Final = "name the client port (--listen-client-urls, 2379 if not set)"

@@ -9,7 +9,13 @@ from typing import Any
 import click
 
 from dqlite_py.cli.diagnosis import LOOK
-from dqlite_py.cli.endpoints import CallRefused, ClientTls, endpoint_options, parse_endpoints
+from dqlite_py.cli.endpoints import (
+    CallRefused,
+    ClientTls,
+    Target,
+    endpoint_options,
+    parse_endpoints,
+)
 from dqlite_py.cli.nearest import GuidedGroup
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.rpc import call, find_member, told_members
@@ -61,11 +67,8 @@ def add(
             )
     # A change is never retried on another endpoint, because it may have succeeded without a
     # response. So send it to the server that has just responded.
-    response = call(
-        target,
-        "/etcdserverpb.Cluster/MemberAdd",
-        rpc_pb2.MemberAddRequest(peerURLs=_urls(peer_urls), isLearner=learner),
-        rpc_pb2.MemberAddResponse,
+    response = _call_cluster(
+        target, rpc_pb2.MemberAddRequest(peerURLs=_urls(peer_urls), isLearner=learner)
     )
     flags = start_flags(name, response)
     if output == "json":
@@ -92,12 +95,7 @@ def update(member: str, peer_urls: str, endpoints: str, tls: ClientTls, output: 
     """Tell the others where they reach a member from now on."""
     target, found = find_member(parse_endpoints(endpoints, tls), member)
     urls = _urls(peer_urls)
-    response = call(
-        target,
-        "/etcdserverpb.Cluster/MemberUpdate",
-        rpc_pb2.MemberUpdateRequest(ID=found.ID, peerURLs=urls),
-        rpc_pb2.MemberUpdateResponse,
-    )
+    response = _call_cluster(target, rpc_pb2.MemberUpdateRequest(ID=found.ID, peerURLs=urls))
     _print(response.members, output)
     _explain(
         f"The others reach {_name(found)} at {','.join(urls)} from now on: its server has to "
@@ -115,12 +113,7 @@ def remove(member: str, endpoints: str, tls: ClientTls, output: str) -> None:
     Its server stops, and its data directory becomes unusable.
     """
     target, found = find_member(parse_endpoints(endpoints, tls), member)
-    response = call(
-        target,
-        "/etcdserverpb.Cluster/MemberRemove",
-        rpc_pb2.MemberRemoveRequest(ID=found.ID),
-        rpc_pb2.MemberRemoveResponse,
-    )
+    response = _call_cluster(target, rpc_pb2.MemberRemoveRequest(ID=found.ID))
     _print(response.members, output)
     _explain(
         f"{_name(found)} is removed: its server stops, and can join again with an empty data "
@@ -138,14 +131,16 @@ def promote(member: str, endpoints: str, tls: ClientTls, output: str) -> None:
     Members that were added without --learner become voters by themselves once they have caught up.
     """
     target, found = find_member(parse_endpoints(endpoints, tls), member)
-    response = call(
-        target,
-        "/etcdserverpb.Cluster/MemberPromote",
-        rpc_pb2.MemberPromoteRequest(ID=found.ID),
-        rpc_pb2.MemberPromoteResponse,
-    )
+    response = _call_cluster(target, rpc_pb2.MemberPromoteRequest(ID=found.ID))
     _print(response.members, output)
     _explain(f"{_name(found)} votes from now on. {quorum(response.members)}", output)
+
+
+def _call_cluster(target: Target, request: Any) -> Any:
+    """Send a request to the method of etcd's Cluster service that its type is named after."""
+    method = type(request).__name__.removesuffix("Request")
+    response_type = getattr(rpc_pb2, f"{method}Response")
+    return call(target, f"/etcdserverpb.Cluster/{method}", request, response_type)
 
 
 def role_in_list(member: rpc_pb2.Member) -> str:

@@ -37,7 +37,7 @@ MOST_BARS: Final = 40
 FEWEST_BARS: Final = 8  # a narrower one is not drawn
 BEGIN, HOME, REST, END = "\x1b[?1049h\x1b[?25l", "\x1b[H", "\x1b[J", "\x1b[?25h\x1b[?1049l"
 END_OF_LINE: Final = "\x1b[K"
-PLAIN, BOLD, QUIET, WELL, WRONG = "", "1", "2", "1;32", "1;31"  # SGR codes, ECMA-48 section 8.3.117
+PLAIN, QUIET, WELL, WRONG = "", "2", "1;32", "1;31"  # SGR codes, ECMA-48 section 8.3.117
 Line = tuple[str, str]  # style and text
 
 

@@ -11,9 +11,16 @@ from dqlite_py.records import dataclass
 
 ONE_TIME_FLAGS: Final = frozenset(
     {
-        *("cluster-reset", "cluster-reset-restore-path", "cluster-reset-ignore"),
-        *("restore", "bump-revision", "mark-compacted"),
-        *("restore-until", "restore-revision", "restore-timeline", "restore-identity"),
+        "cluster-reset",
+        "cluster-reset-restore-path",
+        "cluster-reset-ignore",
+        "restore",
+        "bump-revision",
+        "mark-compacted",
+        "restore-until",
+        "restore-revision",
+        "restore-timeline",
+        "restore-identity",
     }
 )
 """Flags that describe one recovery, not the server. They take effect beside ``--config-file``."""

@@ -33,11 +33,6 @@ class Setting:
         """Whether the flag is boolean, and so needs no value."""
         return self.parse is parsing.switch
 
-    @property
-    def variable(self) -> str:
-        """The name of the setting's environment variable."""
-        return variable(self.name)
-
 
 def variable(name: str, prefix: str = ENV_PREFIX) -> str:
     """Return the name of the environment variable of the flag ``name``."""

@@ -55,9 +55,12 @@ NO_DISCOVERY = "there is no discovery: a server joins by --server URL and --toke
 _NO_V2 = "there is no v2 store and no v2 API"
 _NO_PROXY = "there is no proxy"
 _NO_TRACES = "no traces are made"
+_LEASES = "a new leader grants every lease its whole time again"
+_COMPARE = "--corrupt-check-time compares members"
 _OWN_TIMES = "connections between members have timeouts of their own"
 
-_MEMBER = (
+UNSERVED: tuple[Unserved, ...] = (
+    # Member
     _text("wal-dir", "", "the log is kept in the data directory"),
     _switch(
         "initial-election-tick-advance",
@@ -73,9 +76,7 @@ _MEMBER = (
     _time("raft-read-timeout", "5s", _OWN_TIMES),
     _time("raft-write-timeout", "5s", _OWN_TIMES),
     _switch("socket-reuse-address", False, "SO_REUSEADDR is always set"),
-)
-
-_CLUSTERING = (
+    # Clustering
     *_all(("discovery", "discovery-endpoints", "discovery-srv"), NO_DISCOVERY, refused=True),
     *_all(
         (
@@ -112,17 +113,13 @@ _CLUSTERING = (
     Unserved("proxy-dial-timeout", _number, 1000, _NO_PROXY),
     Unserved("proxy-write-timeout", _number, 5000, _NO_PROXY),
     Unserved("proxy-read-timeout", _number, 0, _NO_PROXY),
-)
-
-_SECURITY = (
+    # Security
     _switch(
         "peer-skip-client-san-verification",
         False,
         "a peer's certificate is not compared with the address that it comes from",
     ),
-)
-
-_OBSERVING = (
+    # Logging and tracing
     _switch("enable-pprof", False, "Go's profiles do not exist here; py-spy attaches to a process"),
     _switch("disable-log-sampling", False, "every line is logged"),
     _switch("enable-log-rotation", False, "let logrotate move the file and send SIGHUP"),
@@ -136,40 +133,21 @@ _OBSERVING = (
     _text("distributed-tracing-service-name", "etcd", _NO_TRACES),
     _text("distributed-tracing-instance-id", "", _NO_TRACES),
     Unserved("distributed-tracing-sampling-rate", _number, 0, _NO_TRACES),
-)
-
-_FEATURES = (
-    _switch("compact-hash-check-enabled", False, "--corrupt-check-time compares members"),
-    _time("compact-hash-check-time", "1m", "--corrupt-check-time compares members"),
+    # Features
+    _switch("compact-hash-check-enabled", False, _COMPARE),
+    _time("compact-hash-check-time", "1m", _COMPARE),
     Unserved("compaction-batch-limit", _number, 1000, "steps of a compaction have a fixed size"),
     _time("compaction-sleep-interval", "10ms", "steps of a compaction have a fixed pause"),
-    _switch(
-        "enable-lease-checkpoint", False, "a new leader grants every lease its whole time again"
-    ),
-    _switch(
-        "enable-lease-checkpoint-persist",
-        False,
-        "a new leader grants every lease its whole time again",
-    ),
+    _switch("enable-lease-checkpoint", False, _LEASES),
+    _switch("enable-lease-checkpoint-persist", False, _LEASES),
     _switch("txn-mode-write-with-shared-buffer", True, _BBOLT),
     Unserved("bootstrap-defrag-threshold-megabytes", _number, 0, "nothing is done at the start"),
     _switch("stop-grpc-service-on-defrag", False, "defragmentation stops nobody"),
     _time("downgrade-check-time", "5s", "there are no downgrades to watch"),
     _switch("set-member-localaddr", False, "the system chooses the address that peers see"),
     _time("wait-cluster-ready-timeout", "5s", "clients are served as soon as there is a store"),
-)
-
-_UNSAFE = (
+    # Unsafe options
     _switch("unsafe-no-fsync", False, "data is always made durable before it is acknowledged"),
-)
-
-UNSERVED: tuple[Unserved, ...] = (
-    *_MEMBER,
-    *_CLUSTERING,
-    *_SECURITY,
-    *_OBSERVING,
-    *_FEATURES,
-    *_UNSAFE,
 )
 
 ONCE_EXPERIMENTAL = frozenset(
@@ -212,8 +190,6 @@ def names_of(name: str) -> tuple[str, ...]:
 
 
 # --- feature gates: --feature-gates=NAME=true,OTHER=false ----------------------------------------
-_LEASES = "a new leader grants every lease its whole time again"
-_COMPARE = "--corrupt-check-time compares members"
 ALL_ALPHA, ALL_BETA = "AllAlpha", "AllBeta"
 
 # By gate: etcd's default, and why another value has no effect here.

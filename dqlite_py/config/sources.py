@@ -149,9 +149,8 @@ class Sources:
                     continue
                 meant = nearest(one.removeprefix(prefix), names)
                 hint = f"; did you mean {variable(meant, prefix)}?" if meant else ""
-                if (
-                    hint or prefix == ETCD_ENV_PREFIX
-                ):  # other DQLITE_PY_ variables may be for the client commands
+                # Other DQLITE_PY_ variables may be meant for the client commands.
+                if hint or prefix == ETCD_ENV_PREFIX:
                     self.notices.append(Notice(one, f"there is no such setting{hint}"))
 
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Final
 
-from dqlite_py.system.escaping import printable as printable
-
 NOBODY_LISTENS: Final = "nothing listens there, so it is down or still starting"
 NO_CONNECTION: Final = "no connection"
 NO_SUCH_HOST: Final = "no such host"

@@ -25,7 +25,7 @@ from dqlite_py.kv import leases, store
 from dqlite_py.pb import kv_pb2, lease_pb2
 from dqlite_py.transfer import etcd_auth, keyspace
 from dqlite_py.transfer.bolt import Bolt, BoltWriter, DamagedBolt, is_bolt
-from dqlite_py.transfer.keyspace import Change, Told, TransferRefused, Warn
+from dqlite_py.transfer.keyspace import Change, Told, TransferRefused, Warn, change_from
 
 _REVISION: Final = struct.Struct(">QcQ")
 _TOMBSTONE: Final = b"t"
@@ -35,7 +35,6 @@ ETCD_3_5_LEASE_IDS: Final = range(2**63 - 1)
 _DIGEST_BYTES: Final = 32
 _BLOCK_BYTES: Final = 512  # divides every page size, so a remainder indicates a digest
 _CHUNK_BYTES: Final = 1 << 20
-_SQLITE: Final = b"SQLite format 3\0"
 _ZIP: Final = b"PK\3\4"
 # zipfile raises RuntimeError for an encrypted entry and for an unknown compression method,
 # and ValueError or OSError for a damaged name or offset.
@@ -123,8 +122,8 @@ def opened(path: str, name: str = "", *, skip_hash_check: bool = False) -> Itera
     """
     name = name or path
     with _open(path, name) as file:
-        head = file.read(len(_SQLITE))
-        if head == _SQLITE:
+        head = file.read(len(archive.SQLITE_MAGIC))
+        if head == archive.SQLITE_MAGIC:
             remedy = (
                 "`dqlite-py import kine` takes k3s's"
                 if name == path
@@ -194,12 +193,8 @@ def _changes(bolt: Bolt) -> Iterator[Change]:
         main, _, sub = _REVISION.unpack_from(name)
         if main >= keyspace.REVISION_LIMIT or sub >= store.SUB_LIMIT:
             raise DamagedBolt(f"revision {main}.{sub} can not be")
-        change = kv_pb2.KeyValue.FromString(packed)
-        if name[_REVISION.size :] == _TOMBSTONE:
-            yield Change(store.row_id(main, sub, store.TOMBSTONE), change.key, 0, 0, 0, None)
-        else:
-            numbers = change.create_revision, change.version, change.lease
-            yield Change(store.row_id(main, sub, 0), change.key, *numbers, change.value)
+        is_deletion = name[_REVISION.size :] == _TOMBSTONE
+        yield change_from(kv_pb2.KeyValue.FromString(packed), main, sub, is_deletion=is_deletion)
 
 
 # --- export ---------------------------------------------------------------------------------------

@@ -42,11 +42,6 @@ class Follower:
             pair = event.kv
             sub = sub + 1 if pair.mod_revision == main else 0
             main = pair.mod_revision
-            if event.type == kv_pb2.Event.DELETE:
-                change_id = store.row_id(main, sub, store.TOMBSTONE)
-                changes.append(Change(change_id, pair.key, 0, 0, 0, None))
-            else:
-                numbers = pair.create_revision, pair.version, pair.lease
-                change_id = store.row_id(main, sub, 0)
-                changes.append(Change(change_id, pair.key, *numbers, pair.value))
+            is_deletion = event.type == kv_pb2.Event.DELETE
+            changes.append(keyspace.change_from(pair, main, sub, is_deletion=is_deletion))
         keyspace.add(self._session, changes)

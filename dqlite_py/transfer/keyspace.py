@@ -19,6 +19,7 @@ from dqlite_py.backup import archive, encryption
 from dqlite_py.backup.scratch import folder
 from dqlite_py.errors import StartRefused
 from dqlite_py.kv import compaction, leases, store
+from dqlite_py.pb import kv_pb2
 from dqlite_py.replica.catalog import PRIMARY
 from dqlite_py.version import PRODUCT_VERSION
 
@@ -49,6 +50,14 @@ class Change(NamedTuple):
     value: bytes | None
 
 
+def change_from(pair: kv_pb2.KeyValue, main: int, sub: int, *, is_deletion: bool) -> Change:
+    """Convert one of etcd's key-value messages to the change at revision ``main``.``sub``."""
+    if is_deletion:
+        return Change(store.row_id(main, sub, store.TOMBSTONE), pair.key, 0, 0, 0, None)
+    numbers = pair.create_revision, pair.version, pair.lease
+    return Change(store.row_id(main, sub, 0), pair.key, *numbers, pair.value)
+
+
 class Summary(NamedTuple):
     """The key count, lease count and revisions of a keyspace."""
 
@@ -75,9 +84,8 @@ def scratch(path: str) -> Iterator[str]:
             yield name
     except (OSError, apsw.Error) as error:
         found: BaseException = error
-        while isinstance(
-            found.__context__, apsw.Error
-        ):  # a failed rollback hides the original error
+        # A failed rollback hides the original error.
+        while isinstance(found.__context__, apsw.Error):
             found = found.__context__
         said = found.strerror if isinstance(found, OSError) else found
         raise TransferRefused(reason=f"{path} can not be written: {said}") from error

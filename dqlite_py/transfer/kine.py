@@ -24,12 +24,11 @@ from dqlite_py.kv import leases, store
 from dqlite_py.transfer import keyspace
 from dqlite_py.transfer.keyspace import Change, Summary, Told, TransferRefused
 
-COLUMNS: Final = (
-    *("id", "name", "created", "deleted", "create_revision", "prev_revision"),
-    *("lease", "value", "old_value"),
-)
 MARKER: Final = b"compact_rev_key"
 APISERVER: Final = b"compact_rev_key_apiserver"
+# Returns the row count, the current revision and the compact revision.
+REVISIONS_QUERY: Final = """SELECT COUNT(*), MAX(id),
+    (SELECT MAX(prev_revision) FROM kine WHERE name='compact_rev_key') FROM kine"""
 _GAP: Final = b"gap-"
 _LEASE_KEYS: Final = 1000  # as many as kube-apiserver attaches to one lease
 _FIRST_LEASE: Final = int.from_bytes(b"kine") << 32  # shows operators where the leases came from
@@ -52,6 +51,9 @@ class Row(NamedTuple):
         """Whether the row is a change of a key, rather than kine's own bookkeeping."""
         is_gap = self.deleted and not self.prev_revision and self.name.startswith(_GAP)
         return not is_gap and self.name != MARKER
+
+
+COLUMNS: Final = (*Row._fields, "old_value")
 
 
 class Table(Protocol):
@@ -231,10 +233,8 @@ def _written(session: apsw.Connection, change: Change, ttls: dict[int, int]) -> 
     if change.id & store.TOMBSTONE:
         return Written(Row(main, name, 0, 1, created_before, before, 0, None), old_value)
     is_new = change.create_revision == main
-    row = Row(
-        *(main, name, int(is_new), 0, 0 if is_new else change.create_revision, before),
-        *(ttls.get(change.lease, 0), value),
-    )
+    created, ttl_s = 0 if is_new else change.create_revision, ttls.get(change.lease, 0)
+    row = Row(main, name, int(is_new), 0, created, before, ttl_s, value)
     return Written(row, old_value)
 
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from dqlite_py.transfer import kine_endpoints
 from dqlite_py.transfer.keyspace import TransferRefused
-from dqlite_py.transfer.kine import Row, require_layout
+from dqlite_py.transfer.kine import REVISIONS_QUERY, Row, require_layout
 from dqlite_py.transfer.kine_endpoints import MySqlEndpoint, PostgreSqlEndpoint, TlsFiles
 
 SCHEMES: Final = (*kine_endpoints.POSTGRESQL_SCHEMES, kine_endpoints.MYSQL_SCHEME)
@@ -27,8 +27,6 @@ _ROWS: Final = 1000  # fetched at a time
 _READ: Final = """SELECT id, {name}, COALESCE(created, 0), COALESCE(deleted, 0),
     COALESCE(create_revision, 0), COALESCE(prev_revision, 0), COALESCE(lease, 0), value
     FROM kine ORDER BY id"""
-_NUMBERS: Final = """SELECT COUNT(*), MAX(id),
-    (SELECT MAX(prev_revision) FROM kine WHERE name='compact_rev_key') FROM kine"""
 _COLUMNS: Final = """SELECT column_name FROM information_schema.columns
     WHERE table_name='kine' AND table_schema={schema}"""
 
@@ -49,7 +47,7 @@ class _Server:
                     reason=f"{name} is no database of kine's: it has no table kine"
                 )
             require_layout(name, columns)
-            cursor.execute(_NUMBERS)
+            cursor.execute(REVISIONS_QUERY)
             self.rows, revision, compact_revision = cursor.fetchone()
         self.revision: int = revision or 0
         self.compact_revision: int = compact_revision or 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import zipfile
 from collections.abc import Callable, Iterator
@@ -14,11 +13,10 @@ from urllib.parse import quote
 import apsw
 
 from dqlite_py.backup import archive
+from dqlite_py.replica.space import NO_ROOM
 from dqlite_py.transfer import etcd_file, keyspace, kine
 from dqlite_py.transfer.keyspace import Told, TransferRefused
-from dqlite_py.transfer.kine import Row, Written, require_layout
-
-NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
+from dqlite_py.transfer.kine import REVISIONS_QUERY, Row, Written, require_layout
 
 # Names are bytes in etcd, but early kine versions used a column type that turns digits into
 # numbers. A row that was edited by hand may have a text value, or NULL where kine writes 0.
@@ -27,8 +25,6 @@ _READ: Final = """SELECT id, CAST(name AS BLOB), IFNULL(created, 0), IFNULL(dele
     FROM kine ORDER BY id"""
 _STORED: Final = """SELECT id, CAST(name AS BLOB), created, deleted, create_revision, prev_revision,
     lease, value, old_value FROM kine WHERE id=?"""
-_NUMBERS: Final = """SELECT COUNT(*), MAX(id),
-    (SELECT MAX(prev_revision) FROM kine WHERE name='compact_rev_key') FROM kine"""
 _CHUNK_BYTES: Final = 1 << 20
 TABLE: Final = """CREATE TABLE kine(
     id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -69,7 +65,7 @@ class SqliteTable:
         damage = [row[0] for row in connection.execute("PRAGMA quick_check(1)")]
         if damage != ["ok"]:
             raise TransferRefused(reason=f"{name} is damaged: {damage[0]}")
-        count, revision, compact_revision = next(connection.execute(_NUMBERS))
+        count, revision, compact_revision = next(connection.execute(REVISIONS_QUERY))
         self.rows: int = count
         self.revision: int = revision or 0
         self.compact_revision: int = compact_revision or 0

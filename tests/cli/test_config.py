@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cluster.first_start import start_mode
-from dqlite_py.config import DEFAULT_PEER_URLS, SETTINGS, Endpoint, ServerConfig, load
+from dqlite_py.config import DEFAULT_PEER_URLS, SETTINGS, Endpoint, ServerConfig, load, variable
 from dqlite_py.config.settings_file import read_config_file
 from dqlite_py.errors import InvalidSetting, StartRefused
 
@@ -319,4 +319,7 @@ def test_ipv6_addresses_keep_their_brackets() -> None:
 def test_setting_names_are_unique_and_have_variables() -> None:
     names = [setting.name for setting in SETTINGS]
     assert len(set(names)) == len(names)
-    assert {s.variable for s in SETTINGS} >= {"DQLITE_PY_LISTEN_CLIENT_URLS", "DQLITE_PY_TOKEN"}
+    assert {variable(s.name) for s in SETTINGS} >= {
+        "DQLITE_PY_LISTEN_CLIENT_URLS",
+        "DQLITE_PY_TOKEN",
+    }
