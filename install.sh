@@ -1,10 +1,10 @@
 #!/bin/sh
-# Make this machine a server of dqlite-py: program, user, certificates and a service of systemd.
-# Run again, it upgrades them. `sh install.sh --help` says more.
+# Install a dqlite-py server on this machine: the program, a user, certificates and a systemd
+# service. Running it again upgrades them. See `sh install.sh --help`.
 set -eu
-umask 022 # the service's user reads what root makes here
+umask 022 # the service's user must be able to read what root creates here
 
-# `dqlite-py service install` names the virtual environment that it is in.
+# `dqlite-py service install` passes the virtual environment that it runs in.
 installed=${INSTALL_DQLITE_PY_PROGRAM-}
 usual=/opt/dqlite-py # where this script puts the program
 program=${installed:-$usual}
@@ -15,8 +15,8 @@ user=dqlite-py
 service=dqlite-py.service
 systemd=${INSTALL_DQLITE_PY_SYSTEMD_DIR:-/etc/systemd/system}
 commands=${INSTALL_DQLITE_PY_BIN_DIR:-/usr/local/bin}
-share=$(dirname "$commands")/share # manual pages, and what completes commands in a shell
-# Python is called with -I: without it, it takes modules from the current folder.
+share=$(dirname "$commands")/share # man pages and shell completions
+# Python is always run with -I, so that it imports no modules from the current directory.
 python=${INSTALL_DQLITE_PY_PYTHON:-python3}
 environment=$settings/environment # variables for the server; systemd reads the file as root
 
@@ -56,12 +56,12 @@ fail() {
 
 warn() { printf 'install.sh: warning: %s\n' "$*" >&2; }
 
-# Run a command, or show it.
+# Run a command, or only print it in a dry run.
 run() {
     if [ -n "$dry_run" ]; then say "+ $*"; else "$@"; fi
 }
 
-# Write standard input to FILE with MODE, or show it. The file is whole or as it was.
+# Atomically write standard input to FILE with MODE, or only print it in a dry run.
 write() {
     if [ -n "$dry_run" ]; then
         say "+ write $1"
@@ -73,11 +73,12 @@ write() {
     fi
 }
 
-# --- what was asked for -----------------------------------------------------------------------
+# --- arguments --------------------------------------------------------------------------------
 
-# Read words into `flags`, one a line as --name=value, and what is for this script into variables.
+# Parse the arguments. Server flags go into `flags`, one --name=value per line, and this script's
+# own options into variables.
 read_words() {
-    if [ "${1-}" = server ]; then shift; fi # k3s's habit
+    if [ "${1-}" = server ]; then shift; fi # accepted as in k3s
     while [ $# -gt 0 ]; do
         word=$1
         shift
@@ -121,7 +122,7 @@ read_words() {
     done
 }
 
-# Tell whether a flag was given, with a value that begins with $2.
+# Succeed if the flag $1 was given, with a value that begins with $2.
 given() {
     case "$newline$flags" in
         *"$newline--$1=${2-}"*) true ;;
@@ -132,7 +133,7 @@ given() {
 
 is_witness() { given witness && ! given witness false; }
 
-# Print the values of a flag, one a line.
+# Print the values of a flag, one per line.
 values() { printf '%s' "$flags" | sed -n "s/^--$1=//p"; }
 
 # Print the server's settings as flags, including those that the environment file sets.
@@ -150,7 +151,7 @@ all_settings() {
 # Print the values of the settings whose names match the extended regular expression $1.
 configured() { all_settings | sed -n -E "/^--($1)=./s/^[^=]*=//p"; }
 
-# Use a flag unless it was given.
+# Add a default flag, unless the user gave that flag.
 default() { if ! given "${1%%=*}"; then flags="$flags--$1$newline"; fi; }
 
 check_role() {
@@ -158,7 +159,7 @@ check_role() {
     fail "say --cluster-init on the first server, --server https://FIRST:2379 --token TOKEN on others"
 }
 
-# Refuse what is no URL: this machine's address and TLS are found by these flags.
+# Reject malformed URLs, because this machine's address and TLS mode are derived from these flags.
 check_urls() {
     url='https?://([^][/,:@[:space:]]+|\[[^],]+\]):[0-9]+/?'
     listed="$url|unixs?://[^,]+"
@@ -173,7 +174,7 @@ check_urls() {
 
 # --- this machine -----------------------------------------------------------------------------
 
-# Whether the source is the program in one file.
+# Succeed if the source is the single-file build, which includes its own Python.
 has_python() { [ -f "$source" ] && head -c 200 "$source" | grep -q -a 'with a Python of its own'; }
 
 is_suitable() {
@@ -195,11 +196,12 @@ check_python() {
     is_suitable "$python" ||
         fail "Python 3.11 or newer with venv is needed (on Debian: apt install python3-venv);" \
             "tried $candidates. INSTALL_DQLITE_PY_PYTHON names another one"
-    # Through a link, or from inside of another virtual environment, it would not find its library.
+    # Resolve links: run through one, or from another virtual environment, Python would not find its
+    # library.
     python=$("$python" -I -c 'import os, sys; print(os.path.realpath(sys.executable))')
 }
 
-# Print this machine's address on the way to the first of some URLs; nothing is sent there.
+# Print this machine's source address for the first of the URLs in $1. No packet is sent.
 address_towards() {
     "$python" -I - "$1" 2>/dev/null <<'END' || hostname -I 2>/dev/null | cut -d ' ' -f 1
 import socket, sys
@@ -215,7 +217,7 @@ END
 find_address() {
     address=$(values address | head -n 1)
     if [ -z "$address" ]; then
-        # Without another server: where the default route begins (the address is for documentation).
+        # Without another server, use the default route. 192.0.2.1 is reserved for documentation.
         other=$(values server | head -n 1)
         address=$(address_towards "${other:-http://192.0.2.1}")
     fi
@@ -226,12 +228,12 @@ find_address() {
     esac
 }
 
-# Set `package` to what pip is to install, and `remote` to its URL if it is elsewhere.
+# Set `package` to the requirement that pip installs, and `remote` to its URL if it is not local.
 find_source() {
     if [ -n "$installed" ]; then return; fi
     here=$(cd "$(dirname "$0")" && pwd)
     if [ -z "$source" ] && [ -d "$here/dqlite_py" ]; then source=$here; fi
-    # Without a host, as on a disk that was carried here, pip takes a URL for a path.
+    # pip treats a file URL without a host as a path, so add one.
     source=$(printf '%s' "$source" | sed 's,file:///,file://localhost/,')
     case $source in
         '') fail "say by --source what to install: a checkout, a wheel, or a git repository's URL" ;;
@@ -246,13 +248,13 @@ find_source() {
     package="$(cd "$(dirname "$source")" && pwd)/$(basename "$source")[speed]"
 }
 
-# Take what is elsewhere into the folder $1, for a look at it. What can not be had so has its say in
-# `check_flags`.
+# Download a remote source into the directory $1 for validation. If that fails, `check_flags`
+# validates the flags after the installation.
 fetch() {
     case $remote in
         git+*)
             url=${remote#git+} url=${url%%#*} reference=''
-            # Before the path an @ ends a user's name.
+            # An @ before the path ends a user name, not the repository.
             case ${url#*://*/} in *@*) reference=${url##*@} url=${url%@*} ;; esac
             GIT_TERMINAL_PROMPT=0 git clone --quiet --filter=blob:none "$url" "$1/checkout" &&
                 git -C "$1/checkout" checkout --quiet "${reference:-HEAD}"
@@ -270,8 +272,8 @@ unpack() {
     run env DQLITE_PY_UNPACK="$program.new" sh "$source"
 }
 
-# Let the source say what is wrong with the flags, before anything is installed. It needs nothing
-# else for that. A dry run fetches and unpacks none.
+# Validate the flags with the source's own code before anything is installed; that needs no
+# dependencies. A dry run neither downloads nor unpacks the source.
 check_words() {
     asked_by=$python modules=$source scratch=''
     if [ -n "$installed" ]; then
@@ -298,7 +300,7 @@ ask_about_words() {
         complete_flags
         set -f
         IFS=$newline
-        # shellcheck disable=SC2046 # a flag a line
+        # shellcheck disable=SC2046 # one flag per line
         "$asked_by" -I -B - "$modules" $(printf '%s' "$flags" | grep -v '^--token-file=') <<'END'
 import os, sys
 sys.path[:0] = filter(os.path.exists, [sys.argv[1]])
@@ -306,7 +308,7 @@ try:
     from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags, values
     from dqlite_py.config import load, nearest
     from dqlite_py.errors import InvalidSetting
-except ImportError:  # it is elsewhere, or of an early version
+except ImportError:  # the source is remote, or an early version
     sys.exit()
 
 known = commands_flags()
@@ -314,7 +316,7 @@ try:
     given = values(as_options(sys.argv[2:], known)) or {}
     if "config_file" not in given:
         load({name.replace("_", "-"): value for name, value in given.items()}, os.environ, {})
-except ImportError:  # some values take packages to judge
+except ImportError:  # validating some values needs other packages
     pass
 except WrongFlag as wrong:
     own = ["--address", "--dry-run", "--source", "--tls-san"]
@@ -377,13 +379,13 @@ check_flags_beside_file() {
 
 has_systemd() { command -v systemctl >/dev/null 2>&1; }
 
-# --- what is done -----------------------------------------------------------------------------
+# --- installation steps -----------------------------------------------------------------------
 
 install_program() {
     if [ -n "$installed" ]; then find_pins && return; fi
     say "Installing $source in $program"
     if has_python; then
-        if [ -n "$dry_run" ]; then unpack; fi # else it is, by `check_words`
+        if [ -n "$dry_run" ]; then unpack; fi # otherwise `check_words` has unpacked it
         run rm -rf "$program"
         run mv "$program.new" "$program"
         return
@@ -449,14 +451,14 @@ pip_install_extra() {
     if [ -n "$pins" ]; then install_pinned "$extra" "$@"; else pip_install "$@" "$bounds"; fi
 }
 
-# Whether the module $1 needs no installation. An upgrade brings pinned extras up to date, but it
-# changes no package in a virtual environment that the operator made.
+# Succeed if the module $1 needs no installation. An upgrade updates pinned extras, but it changes
+# no package in a virtual environment that the operator created.
 is_current() {
     if [ -n "$pins" ] && [ -z "$installed" ]; then return 1; fi
     "$program/bin/python" -I -c "import $1" 2>/dev/null
 }
 
-# SQL's REGEXP needs a library that Alpine and 32-bit machines can not have.
+# SQL's REGEXP needs a library that is not available for Alpine or 32-bit machines.
 install_regexp() {
     if is_current re2; then return; fi
     pip_install_extra regexp google-re2 --only-binary google-re2 2>/dev/null ||
@@ -514,7 +516,8 @@ write_environment() {
     fi
 }
 
-# Put the program on the path; whoever may read the client's key is let in without further words.
+# Install a wrapper on the PATH. It passes the client certificate by default for users who can read
+# its key.
 write_command() {
     endpoints=https://localhost:2379
     if is_witness; then endpoints=$(values server | head -n 1); fi # it serves no clients itself
@@ -546,7 +549,7 @@ write_help() {
     done
 }
 
-# Print the file in which a shell looks for what completes the command.
+# Print the path of the completion file for the shell $1.
 completion_for() {
     case $1 in
         bash) say "$share/bash-completion/completions/dqlite-py" ;;
@@ -584,7 +587,7 @@ make_user() {
 write_token() {
     if [ -n "$config_file" ] && ! given token-file "$settings/token"; then return; fi
     if [ -n "$token_file" ]; then token=$(cat "$token_file"); fi
-    token=${token##*:} # k3s's long form has a hash in front, which the authority makes needless
+    token=${token##*:} # drop the CA hash of k3s's long form; the CA file makes it unnecessary
     if [ -z "$token" ] && [ -s "$settings/token" ]; then return; fi
     if [ -z "$token" ] && { given server || given initial-cluster; } && ! given cluster-init; then
         fail "--token is needed: it is in $settings/token of the first server"
@@ -681,7 +684,7 @@ choose_tls() {
     if given peer-cert-file || given peer-auto-tls; then peer=https; fi
 }
 
-# Complete `flags` with what was not given.
+# Add defaults to `flags` for the settings that were not given.
 complete_flags() {
     flags=$(printf '%s' "$flags" | grep -v -e '^--address=' -e '^--tls-san=')$newline
     if [ -n "$config_file" ]; then return; fi
@@ -692,11 +695,11 @@ complete_flags() {
         default "listen-client-urls=$client://$everywhere:2379"
         default "advertise-client-urls=$client://$host:2379"
     fi
-    if ! given initial-cluster; then # which has the peers' URLs
+    if ! given initial-cluster; then # that flag already has the peer URLs
         default "listen-peer-urls=$peer://$everywhere:2380"
         default "initial-advertise-peer-urls=$peer://$host:2380"
     fi
-    default watch-progress-notify-interval=5s # what kube-apiserver's caches need
+    default watch-progress-notify-interval=5s # kube-apiserver's watch caches need this
     if [ -n "$signs" ]; then
         for side in '' peer-; do
             pair=${side%-}
@@ -709,7 +712,7 @@ complete_flags() {
     flags="$flags--data-dir=$state/data$newline--token-file=$settings/token$newline"
 }
 
-# Quote words, one a line, as systemd reads them.
+# Quote words for a systemd unit, one per line.
 quoted() { sed -e 's/[\\"]/\\&/g; s/%/%%/g' -e 's/.*[^A-Za-z0-9_.,:=@%+/-].*/"&"/'; }
 
 # Print the flags that the server is started with, one per line.
@@ -717,7 +720,7 @@ server_flags() {
     if [ -n "$config_file" ]; then say "--config-file=$config_file"; else printf '%s' "$flags"; fi
 }
 
-# Print the command line, a flag a line.
+# Print the server's command line, one flag per line.
 command_line() {
     printf '%s server' "$(say "$program/bin/dqlite-py" | quoted)"
     server_flags | quoted | sed 's/\$/$$/g' | while IFS= read -r line; do
@@ -729,7 +732,7 @@ command_line() {
 # therefore gets copies of the snapshot and of its key, which are deleted after the first start.
 copy_snapshot() {
     if [ -n "$config_file" ]; then return; fi
-    run rm -rf "$state/restore.zip" "$state/restore.d" "$state/restore.key" # of a failed start
+    run rm -rf "$state/restore.zip" "$state/restore.d" "$state/restore.key" # left by a failed start
     if given restore-identity; then
         run cp "$(values restore-identity)" "$state/restore.key"
         use_copy restore-identity "$state/restore.key"
@@ -765,14 +768,14 @@ use_copy() {
     flags=$(printf '%s' "$flags" | sed "s,^--$1=.*,--$1=$2,")$newline
 }
 
-# Let the program say what is wrong with the flags, before anything is started with them.
+# Validate the flags with the installed program, before the service is started with them.
 check_flags() {
     if [ -n "$dry_run" ]; then return; fi
     (
         set -f
         IFS=$newline
         cd "$state"
-        # shellcheck disable=SC2046 # a flag a line
+        # shellcheck disable=SC2046 # one flag per line
         with_environment "$program/bin/dqlite-py" server --check-config $(server_flags) >/dev/null
     ) || exit 1
 }
@@ -838,7 +841,7 @@ input_files() {
     } | absolute
 }
 
-# Tell whether the service's user passes `test $1 $2`.
+# Succeed if the service's user passes `test $1 $2`.
 user_may() {
     # shellcheck disable=SC2016 # the other shell expands them
     su -s /bin/sh -c 'test "$1" "$2"' -- "$user" sh "$1" "$2" 2>/dev/null
@@ -916,7 +919,7 @@ prepare_backup_directory() {
 # Run a command once for each line of standard input, with that line as its last argument.
 each() { while IFS= read -r line; do "$@" "$line" </dev/null; done; }
 
-# Tell whether a path on standard input, or the target of its links, is below one of the arguments.
+# Succeed if a path on standard input, or the target of its links, is below one of the arguments.
 any_below() {
     paths=$(cat)
     for top in "$@"; do
@@ -1083,7 +1086,7 @@ token=${DQLITE_PY_TOKEN-}
 token_file=${DQLITE_PY_TOKEN_FILE-}
 unset DQLITE_PY_TOKEN DQLITE_PY_TOKEN_FILE # the program would read them beside --token-file
 
-# Its words are cut as by a shell: what has blanks or stars stands in quotes.
+# INSTALL_DQLITE_PY_EXEC is split as by a shell, so words with spaces or stars must be quoted.
 words=''
 if [ -n "${INSTALL_DQLITE_PY_EXEC-}" ]; then
     words=$(printf '%s' "$INSTALL_DQLITE_PY_EXEC" | xargs -n 1 printf '%s\n' 2>/dev/null) ||
@@ -1091,7 +1094,7 @@ if [ -n "${INSTALL_DQLITE_PY_EXEC-}" ]; then
 fi
 set -f
 IFS=$newline
-# shellcheck disable=SC2086 # a word a line
+# shellcheck disable=SC2086 # one word per line
 set -- $words "$@"
 unset IFS
 set +f
@@ -1099,7 +1102,7 @@ read_words "$@"
 if [ -n "${DQLITE_PY_SERVER-}" ]; then default "server=$DQLITE_PY_SERVER"; fi
 if [ -z "$flags" ] && [ -f "$settings/flags" ]; then
     flags=$(cat "$settings/flags")$newline is_upgrade=yes
-    # The data begins with a snapshot once; until it has begun, no start may forget it.
+    # A restore applies only to the first start. Keep its flags until the member has data.
     if [ -e "$state/data/identity.json" ]; then
         flags=$(printf '%s' "$flags" |
             grep -v -e '^--restore[=-]' -e '^--bump-revision=' -e '^--mark-compacted')$newline

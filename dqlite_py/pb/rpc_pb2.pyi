@@ -1158,7 +1158,7 @@ class Member(_message.Message):
     name: _builtins.str
     isLearner: _builtins.bool
     isWitness: _builtins.bool
-    """Not of etcd: it votes, and has no data and no clients."""
+    """An extension of etcd's message: a witness votes, but has no data and serves no clients."""
     @_builtins.property
     def peerURLs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property

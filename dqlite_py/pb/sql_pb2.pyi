@@ -3,9 +3,9 @@
 isort:skip_file
 SQL on the named databases of a cluster.
 
-What a statement did or why it failed is part of the answer, so that a transaction can go on after
-a refused statement, as in SQLite. A status other than OK speaks of the call: who may make it,
-whether there is a leader, whether the outcome is known.
+A statement's result or error is part of the response, so that a transaction can continue after a
+failed statement, as in SQLite. A gRPC status other than OK concerns the call itself: a missing
+permission, a missing leader, or an unknown outcome.
 """
 
 from collections import abc as _abc
@@ -35,7 +35,7 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
     BOUNDED: _Consistency.ValueType  # 1
     """Sees every write that was acknowledged `max_staleness_ms` before the request."""
     LOCAL: _Consistency.ValueType  # 2
-    """Sees what the member asked has applied."""
+    """Sees what the receiving member has applied."""
 
 class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper): ...
 
@@ -44,7 +44,7 @@ LINEARIZABLE: Consistency.ValueType  # 0
 BOUNDED: Consistency.ValueType  # 1
 """Sees every write that was acknowledged `max_staleness_ms` before the request."""
 LOCAL: Consistency.ValueType  # 2
-"""Sees what the member asked has applied."""
+"""Sees what the receiving member has applied."""
 Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
 
 @_typing.final
@@ -81,7 +81,7 @@ Global___Value: _TypeAlias = Value  # noqa: Y015
 
 @_typing.final
 class Parameters(_message.Message):
-    """Values for one run of a statement; names are given without their first character."""
+    """The bindings for one run of a statement. Names omit their prefix character, such as the colon."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -136,7 +136,7 @@ class Statement(_message.Message):
     """Exactly one statement."""
     @_builtins.property
     def parameters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Parameters]:
-        """The statement runs once for each; once without parameters if there are none."""
+        """The statement runs once for each item, or once without parameters if the list is empty."""
 
     def __init__(
         self,
@@ -154,7 +154,9 @@ Global___Statement: _TypeAlias = Statement  # noqa: Y015
 
 @_typing.final
 class Connection(_message.Message):
-    """What SQLite keeps for a connection. The client keeps it here, since any member may answer it."""
+    """SQLite's per-connection state. The client holds it, because any member may serve its next
+    request.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -168,14 +170,14 @@ class Connection(_message.Message):
     QUALIFY_COLUMNS_FIELD_NUMBER: _builtins.int
     OWN_VERSIONS_FIELD_NUMBER: _builtins.int
     foreign_keys: _builtins.bool
-    """The PRAGMAs of these names. Without the first one, foreign keys hold if the database was made by a
-    version that always enforced them.
+    """The PRAGMAs of these names. If foreign_keys is unset, foreign keys are enforced in databases
+    that were created by a version that always enforced them.
     """
     recursive_triggers: _builtins.bool
     ignore_check_constraints: _builtins.bool
     legacy_alter_table: _builtins.bool
     last_insert_rowid: _builtins.int
-    """What the functions of these names answer, until statements of the request change that."""
+    """The initial results of the SQL functions of these names; the request's statements update them."""
     changes: _builtins.int
     total_changes: _builtins.int
     qualify_columns: _builtins.bool
@@ -264,12 +266,14 @@ class Result(_message.Message):
     PACKED_ROWS_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     rows_affected: _builtins.int
-    """Changed by all runs of the statement together."""
+    """The number of rows changed by all runs of the statement together."""
     last_insert_rowid: _builtins.int
     total_changes: _builtins.int
-    """The same with what triggers and foreign keys have changed."""
+    """Like `rows_affected`, but including the rows that triggers and foreign keys changed."""
     changes: _builtins.int
-    """Changed by the last run alone, as SQLite's `changes()` tells it, if that is not `rows_affected`."""
+    """The rows changed by the last run alone, as by SQLite's `changes()`. Set only if this differs
+    from `rows_affected`.
+    """
     @_builtins.property
     def columns(self) -> _containers.RepeatedCompositeFieldContainer[Global___Column]:
         """Empty if the statement returns no rows."""
@@ -278,7 +282,9 @@ class Result(_message.Message):
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Row]: ...
     @_builtins.property
     def packed_rows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """In place of `rows`, if the client asked for that: MessagePack arrays, each of some rows, which are arrays."""
+        """Replaces `rows` if the client requested it. Each item is a MessagePack array of rows, and each
+        row is an array of values.
+        """
 
     def __init__(
         self,
@@ -303,7 +309,7 @@ Global___Result: _TypeAlias = Result  # noqa: Y015
 
 @_typing.final
 class StatementError(_message.Message):
-    """Why a statement failed, in SQLite's words."""
+    """The error of a failed statement, as SQLite reports it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -315,12 +321,12 @@ class StatementError(_message.Message):
     code: _builtins.int
     """SQLite's extended result code."""
     name: _builtins.str
-    """Its name, such as SQLITE_CONSTRAINT_UNIQUE."""
+    """The name of the code, such as SQLITE_CONSTRAINT_UNIQUE."""
     message: _builtins.str
     statement: _builtins.int
-    """Which statement of the request, from 0."""
+    """The zero-based position of the failed statement in the request."""
     offset: _builtins.int
-    """Where in its text, in characters from 0; -1 if SQLite does not say."""
+    """The zero-based character offset of the error in the statement; -1 if SQLite reports none."""
     def __init__(
         self,
         *,
@@ -352,10 +358,10 @@ class ExecuteRequest(_message.Message):
     EACH_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     idempotency_key: _builtins.str
-    """Names this request; repeated under the same key it takes effect once and is answered alike. It
-    begins with the version of the database that the client saw last and a colon, as in `1234:` and
-    a random text, and stays the same when the request is sent again. A key so old that the server
-    may have forgotten it is refused with FAILED_PRECONDITION, which means that the outcome is unknown.
+    """Identifies this request. A retry with the same key takes effect once and gets the same
+    response. The key is the last database version that the client saw, a colon, and random text,
+    as in `1234:abc`. A key so old that the server may have forgotten it is refused with
+    FAILED_PRECONDITION, which means that the outcome is unknown.
 
     A client that sends one write at a time should use `VERSION:seq:CLIENT:NUMBER`, with 32 and 16
     lowercase hexadecimal digits, and change only the number. The server then stores one record for
@@ -366,21 +372,22 @@ class ExecuteRequest(_message.Message):
     without effect, if anything has been written since.
     """
     timeout_ms: _builtins.int
-    """Statements may work this long together; 0: as long as the server allows."""
+    """The time limit for all statements together; 0 selects the server's limit."""
     each: _builtins.bool
-    """A statement that is refused is told in `refused`, and the others take effect. Servers that do not
-    know this field, and whatever is refused of all together, answer with an error.
+    """Run the statements independently: a failed one is reported in `refused`, and the others take
+    effect. The response has `error` instead if the request fails as a whole, or if the server does
+    not know this field.
     """
     @_builtins.property
     def statements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Statement]: ...
     @_builtins.property
     def connection(self) -> Global___Connection:
-        """Without it foreign keys are enforced."""
+        """If unset, foreign keys are enforced."""
 
     @_builtins.property
     def reads(self) -> _containers.RepeatedCompositeFieldContainer[Global___Read]:
-        """What the client has read. Where there is any, the version above does not count, but the request
-        fails in the same way if one of these tables has been written since it was read.
+        """The client's read set. If it is not empty, it replaces `expected_version`: the request fails in
+        the same way if one of these tables has been written since it was read.
         """
 
     def __init__(
@@ -414,7 +421,7 @@ class Read(_message.Message):
     version: _builtins.int
     @_builtins.property
     def tables(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """None: all there are."""
+        """Empty means all tables."""
 
     def __init__(
         self,
@@ -440,7 +447,7 @@ class ExecuteResponse(_message.Message):
     REFUSED_FIELD_NUMBER: _builtins.int
     PREVIOUS_VERSION_FIELD_NUMBER: _builtins.int
     version: _builtins.int
-    """Of the database, after this request. Odd if others have written since; 0 with an error."""
+    """The database version after this request. Odd if other clients have written since; 0 on error."""
     previous_version: _builtins.int
     """The version of the database just before this request. Odd if the request shares a log entry with
     an earlier write. Older servers do not set it.
@@ -492,16 +499,16 @@ class QueryRequest(_message.Message):
     max_staleness_ms: _builtins.int
     timeout_ms: _builtins.int
     max_rows: _builtins.int
-    """0: as many as there are."""
+    """0 means no limit."""
     packs_rows: _builtins.bool
-    """Rows may come as `packed_rows`, which cost both sides a tenth of the time."""
+    """Allows `packed_rows` in the response, which cost both sides a tenth of the time."""
     @_builtins.property
     def statement(self) -> Global___Statement: ...
     @_builtins.property
     def connection(self) -> Global___Connection: ...
     @_builtins.property
     def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___Statement]:
-        """Of Read only: these run too, on the same state of the database."""
+        """Only for Read: further statements to run on the same state of the database."""
 
     def __init__(
         self,
@@ -537,11 +544,11 @@ class QueryResponse(_message.Message):
     TABLES_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     version: _builtins.int
-    """In the first response only: of the database, as it was read."""
+    """In the first response only: the version of the database that was read."""
     packed_rows: _builtins.bytes
-    """In place of `rows`, if the request allows it: an array of arrays of values, as MessagePack."""
+    """Replaces `rows` if the request allows it: a MessagePack array of arrays of values."""
     unfinished: _builtins.bool
-    """Of Read only; nothing else is set then but `version`."""
+    """Only for Read: the result is too large or too slow. No other field but `version` is set."""
     @_builtins.property
     def columns(self) -> _containers.RepeatedCompositeFieldContainer[Global___Column]:
         """In the first response only."""
@@ -550,15 +557,15 @@ class QueryResponse(_message.Message):
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Row]: ...
     @_builtins.property
     def error(self) -> Global___StatementError:
-        """Set in the last response if the statement failed; rows sent before are void."""
+        """Set in the last response if the statement failed. The client must discard any earlier rows."""
 
     @_builtins.property
     def tables(self) -> Global___Tables:
-        """In the first response only: what the answer rests on. Without it that is the whole database."""
+        """In the first response only: the tables that the result depends on. Unset means all tables."""
 
     @_builtins.property
     def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueryResponse]:
-        """Of Read only: what the request's `more` came to, in its order."""
+        """Only for Read: the results of the request's `more`, in the same order."""
 
     def __init__(
         self,
@@ -620,23 +627,25 @@ class TransactRequest(_message.Message):
         IMPLICIT_FIELD_NUMBER: _builtins.int
         database: _builtins.str
         timeout_ms: _builtins.int
-        """How long its client may think while others wait; 0: as long as the server allows."""
+        """How long the client may be idle while other writers wait; 0 selects the server's limit."""
         idempotency_key: _builtins.str
         anew: _builtins.bool
-        """It was lost with its leader and is run again under a new key: a new leader gives it the first turn."""
+        """The transaction was aborted by a leader change and is being replayed under a new key. The new
+        leader gives it priority for the write lock.
+        """
         packs_rows: _builtins.bool
-        """Its client takes `packed_rows`, and messages of 20 MiB."""
+        """The client accepts `packed_rows`, and messages of up to 20 MiB."""
         implicit: _builtins.bool
         """The driver began the transaction for its first statement. If that statement does not compile,
         the transaction ends with the error, because Python's sqlite3 would not have begun one.
         """
         @_builtins.property
         def connection(self) -> Global___Connection:
-            """Without it foreign keys are enforced."""
+            """If unset, foreign keys are enforced."""
 
         @_builtins.property
         def reads(self) -> _containers.RepeatedCompositeFieldContainer[Global___Read]:
-            """What the client has read: see `reads_hold`."""
+            """The client's read set; see `reads_hold`."""
 
         def __init__(
             self,
@@ -707,7 +716,7 @@ class TransactRequest(_message.Message):
 
     @_typing.final
     class WriteBlob(_message.Message):
-        """Overwrites a part of a blob that exists; zeroblob(N) makes one."""
+        """Overwrites part of an existing blob, such as one created by zeroblob(N)."""
 
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -760,7 +769,7 @@ class TransactRequest(_message.Message):
     def batch(self) -> Global___TransactRequest.Batch: ...
     @_builtins.property
     def connection(self) -> Global___Connection:
-        """Of the client's connection, if its PRAGMAs have changed since the transaction began."""
+        """The client's connection state, if its PRAGMAs have changed since the transaction began."""
 
     def __init__(
         self,
@@ -798,11 +807,13 @@ class TransactResponse(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
-    """After `begin` and `commit`: of the database."""
+    """After `begin` and `commit`: the version of the database."""
     open: _builtins.bool
-    """Whether the transaction still goes on; some errors of SQLite end it."""
+    """Whether the transaction is still open; some SQLite errors end it."""
     reads_hold: _builtins.bool
-    """After `begin` with reads: none of their tables has been written since, whatever the version says."""
+    """After `begin` with `reads`: true if none of those tables has been written since, even if the
+    version has changed.
+    """
     sequence: _builtins.int
     """The `sequence` of the request. Older servers leave it 0."""
     @_builtins.property
@@ -840,7 +851,7 @@ class InterruptRequest(_message.Message):
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     idempotency_key: _builtins.str
-    """That of the request or transaction."""
+    """The key of the request or transaction to interrupt."""
     def __init__(
         self,
         *,
@@ -880,9 +891,9 @@ class CreateDatabaseRequest(_message.Message):
     FOREIGN_KEYS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     quota_bytes: _builtins.int
-    """In bytes; 0: no limit of its own."""
+    """0 means no quota."""
     if_absent: _builtins.bool
-    """Answer OK if it exists already."""
+    """Succeed if the database already exists."""
     foreign_keys: _builtins.bool
     """Enforce foreign keys unless a connection turns them off, as in databases of the first release.
     Servers of older releases ignore this; PRAGMA foreign_keys shows the outcome.
@@ -926,7 +937,7 @@ class SetQuotaRequest(_message.Message):
     QUOTA_BYTES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     quota_bytes: _builtins.int
-    """In bytes; 0: no limit of its own."""
+    """0 means no quota."""
     def __init__(
         self,
         *,
@@ -1091,7 +1102,7 @@ class BackupResponse(_message.Message):
     SHA256_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     sha256: _builtins.bytes
-    """In the last response only: of the whole file."""
+    """In the last response only: the digest of the whole file."""
     def __init__(
         self,
         *,
@@ -1151,7 +1162,7 @@ class RestoreRequest(_message.Message):
 
         SHA256_FIELD_NUMBER: _builtins.int
         sha256: _builtins.bytes
-        """Of the whole file. If it is empty, the server does not verify the upload."""
+        """The digest of the whole file. If it is empty, the server does not verify the upload."""
         def __init__(
             self,
             *,
@@ -1230,12 +1241,12 @@ class ChangesRequest(_message.Message):
     SINCE_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     since: _builtins.str
-    """The position of the last response that was taken, from whatever server. Empty: from now on.
-    One behind which something is not kept any more is refused with OUT_OF_RANGE.
+    """The position of the last response that the client processed, from any server. Empty means from
+    now on. If later changes are no longer retained, the request fails with OUT_OF_RANGE.
     """
     @_builtins.property
     def tables(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """None: all there are."""
+        """Empty means all tables."""
 
     def __init__(
         self,
@@ -1262,11 +1273,11 @@ class ChangesResponse(_message.Message):
     PACKED_CHANGES_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     position: _builtins.str
-    """Grows; nothing else is to be read from it."""
+    """An opaque position that increases with each response."""
     packed_changes: _builtins.bytes
     """An array of maps, as MessagePack: see docs/changes.md. Empty if there are none."""
     more: _builtins.bool
-    """The transaction goes on in the next response."""
+    """The transaction continues in the next response."""
     def __init__(
         self,
         *,
