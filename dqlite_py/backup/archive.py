@@ -424,7 +424,7 @@ def _damaged(path: str, error: Exception) -> SnapshotRefused:
 class _Lone:
     """The file that ``etcdctl snapshot save`` writes: etcd's database followed by its SHA-256.
 
-    It implements the methods of ``ZipFile`` that ``SnapshotFile`` uses.
+    It implements the methods of ``ZipFile`` that ``SnapshotFileReader`` uses.
     """
 
     def __init__(self, file: IO[bytes]) -> None:

@@ -1,6 +1,6 @@
-"""The process of ``dqlite-py server``: settings in, then a server until it is told to stop.
+"""The process of ``dqlite-py server``: loads the settings, then serves until it gets a signal.
 
-What reads a command line is not loaded here: it would stay as long as the server.
+This module does not import click, which would otherwise stay in the server's memory.
 """
 
 from __future__ import annotations
@@ -36,21 +36,21 @@ from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 log = logging.getLogger(__name__)
 
-EXIT_UNHEARD = 1  # as for every refusal
-YOUNG_THRESHOLD = 10_000  # objects made and not yet freed, after which the collector looks at them
-OLD_THRESHOLD = 10  # middle collections between two of all objects
-# The event loop gives up the interpreter at each send and for each piece of work of a thread. It
-# waits so long to have it back from a busy thread: Python's own 5 ms, several times a call, add up.
-STATEMENT_GRACE_S = 0.3  # after the last changes are archived, and before a stop is cancelled
+EXIT_UNHEARD = 1  # the same code as for any other failure
+YOUNG_THRESHOLD = 10_000  # net allocations between two collections of generation 0
+OLD_THRESHOLD = 10  # collections of generation 1 between two full collections
+STATEMENT_GRACE_S = 0.3  # after the last changes are archived, before the exit is forced
+# The event loop releases the GIL for each send and each executor job, and waits this long to get it
+# back from a busy thread. The default of 5 ms, several times per request, would add up.
 SWITCH_INTERVAL_S = 0.001
 
 
 def run_server(
     config_file: str | None = None, check_config: str | None = None, **flags: Any
 ) -> int:
-    """Read the settings, run the server, return its exit code.
+    """Load the settings, run the server, and return its exit code.
 
-    With ``check_config`` it only says whether the settings would do.
+    With ``check_config``, only validate the settings.
     """
     paths = [os.environ.get(prefix + "CONFIG_FILE") for prefix in (ENV_PREFIX, ETCD_ENV_PREFIX)]
     path = next((one for one in (config_file, *paths) if one), None)
@@ -75,10 +75,10 @@ def run_server(
 def _run(
     config: ServerConfig, given: dict[str, Any], path: str | None, in_file: dict[str, Any]
 ) -> int:
-    """Run the server, the witness or the reset; the other arguments are as for ``reload``."""
+    """Run the server, the witness or the reset. See ``reload_settings`` for the arguments."""
     set_up_logging(config.observing)
     log.info("dqlite-py", extra={"version": PRODUCT_VERSION, "serves_etcd": SERVER_VERSION})
-    # A watchdog ends a server that has hung with SIGABRT: this says where it hung.
+    # systemd's watchdog kills a hung server with SIGABRT, and this prints where it hung.
     faulthandler.enable(STDERR)
     for notice in config.notices:
         log.warning(
@@ -95,7 +95,7 @@ def _run(
             if not config.join.witness:
                 return runner.run(serve(config, lambda: reload(given, path, in_file)))
             runner.run(let_witness_join(config, OsDisk()))
-        from dqlite_py.cli import witness  # only here: a server needs nothing of it
+        from dqlite_py.cli import witness  # imported lazily: a server does not need it
 
         witness.become(given, in_file)
     except (DqliteError, ExceptionGroup) as error:
@@ -104,24 +104,24 @@ def _run(
             raise
         log.debug("stopped", exc_info=error)
         if not are_logs_read():
-            raise SystemExit(EXIT_UNHEARD) from None  # to say why would take for ever
+            raise SystemExit(EXIT_UNHEARD) from None  # printing the reason would block forever
         raise reason from None
 
 
 def settings_in(path: str) -> dict[str, Any]:
-    """Return the settings of a file; raise InvalidSetting."""
-    from dqlite_py.config.settings_file import read_config_file  # only here: YAML takes its time
+    """Return the settings in a configuration file. Raises InvalidSetting."""
+    from dqlite_py.config.settings_file import read_config_file  # imported lazily: YAML is slow
 
     return read_config_file(path)
 
 
 async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
-    """Run a server that has this process to itself; SIGTERM and SIGINT end it.
+    """Run a server that owns this process, until SIGTERM or SIGINT.
 
-    Returns and raises as ``run_until`` does.
+    The result and the errors are those of ``run_until``.
     """
     _forget_what_imports_need()
-    gc.freeze()  # what was imported: the collector never looks at it
+    gc.freeze()  # exclude the imported objects from garbage collection
     open_files.allow_more()
     memory.return_large_blocks()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -145,7 +145,7 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
 
 
 def _log_failure(task: asyncio.Future[None]) -> None:
-    """Log the error of a background task, without which the server goes on."""
+    """Log the error of a background task. The server keeps running without that task."""
     if not task.cancelled() and (error := task.exception()) is not None:
         log.error("a background task of the server has failed", exc_info=error)
 
@@ -164,20 +164,18 @@ async def _exit_despite_statements(stop: asyncio.Event) -> None:
 
 
 def _forget_what_imports_need() -> None:
-    """Let go of the types of functions, which no server looks at, and of what each folder has."""
+    """Free memory that is unused after imports: function annotations and import caches."""
     for one in gc.get_objects():
         if type(one) is FunctionType:
             del one.__annotations__
-    sys.path_importer_cache.clear()  # the next import, if one comes, looks again
+    sys.path_importer_cache.clear()  # a later import rebuilds it
 
 
 def reload(given: Mapping[str, Any], path: str | None, before: Mapping[str, Any]) -> None:
-    """Do what can be done without a restart, and say what can not.
+    """Handle SIGHUP: reopen the log files, and log which changed settings need a restart.
 
-    Args:
-        given: the flags of the command line.
-        path: the settings file, if there is one.
-        before: what it held when the server started.
+    ``given`` holds the command line's flags, ``path`` is the settings file, if any, and ``before``
+    is the content of that file when the server started.
     """
     reopen_logs()
     try:
@@ -196,21 +194,21 @@ def reload(given: Mapping[str, Any], path: str | None, before: Mapping[str, Any]
 
 
 def _spare_the_collector(_server: Server) -> None:
-    """What start-up has built stays; the collector need not look at it again."""
+    """Freeze the objects that startup created, and make garbage collections less frequent."""
     gc.collect()
     gc.freeze()
     memory.return_free_pages()
-    # To look at all objects takes a tenth of a second when clients watch with 10,000 streams, and
-    # opening them would make the collector do it a dozen times.
-    # A crowd's requests are some thousands, and all of them are about to be freed without it.
+    # With 10,000 watch streams a full collection takes 100 ms, and opening them would trigger a
+    # dozen. Under load, thousands of request objects are alive at once, and reference counting
+    # frees them all without the collector.
     _, middle, _ = gc.get_threshold()
     gc.set_threshold(YOUNG_THRESHOLD, middle, OLD_THRESHOLD)
 
 
 def why_stopped(error: BaseException) -> DqliteError | None:
-    """Return the refusal or fatal condition inside ``error``; None if it is a defect instead.
+    """Return the StartRefused or Fatal error inside ``error``, or None if ``error`` is a bug.
 
-    A broken invariant keeps its traceback, so it counts as a defect.
+    InvariantBroken counts as a bug, so that its traceback is printed.
     """
     if isinstance(error, BaseExceptionGroup):
         found = [why_stopped(inner) for inner in error.exceptions]
@@ -220,16 +218,16 @@ def why_stopped(error: BaseException) -> DqliteError | None:
     return error
 
 
-# --- the process towards its host: signals come in, and systemd hears how the server is -----------
+# --- signals, and notifications to systemd --------------------------------------------------------
 
-REPORT_S = 5.0  # or half of what the watchdog allows, if that is less
-# Granted anew with each report: joining, replaying and waiting for a quorum take as long as they
-# take, while a server that has hung reports no more.
+REPORT_S = 5.0  # or half of systemd's watchdog timeout, if that is less
+# Each notification extends the start timeout by this much. Joining, replaying the log and waiting
+# for a quorum may take any time, but a hung server stops notifying.
 EXTENSION_US = 60_000_000
 
 
 class ServerProcess:
-    """Sets ``stop`` when the process is asked to end; ``reload`` is called for SIGHUP."""
+    """Connects a server to signals and systemd. SIGTERM sets ``stop``; SIGHUP calls ``reload``."""
 
     def __init__(
         self,
@@ -249,7 +247,7 @@ class ServerProcess:
         self._had_terminal = os.isatty(0)
 
     def heed_signals(self) -> None:
-        """Let the running event loop take the signals of this process."""
+        """Handle SIGTERM, SIGINT and SIGHUP on the running event loop, and ignore SIGUSR1/2."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._asked_to_stop, number)
@@ -258,10 +256,10 @@ class ServerProcess:
             signal.signal(number, signal.SIG_IGN)
 
     async def report(self) -> None:
-        """Tell the service manager how the server is, again and again until cancelled.
+        """Send the server's state to systemd periodically, until cancelled.
 
-        It runs on the server's event loop, so that silence means that this has hung. All is said
-        each time, so that nothing depends on a message that was lost.
+        This runs on the server's event loop, so the watchdog fires if the loop hangs. Each message
+        has the full state, so a lost one does no harm.
         """
         while self._manager.listens:
             await asyncio.sleep(min(self._manager.watchdog_s / 2, REPORT_S))
@@ -320,7 +318,7 @@ class ServerProcess:
 
     def _asked_to_reload(self) -> None:
         if self._had_terminal and not os.isatty(0):
-            self._asked_to_stop(signal.SIGHUP)  # it was closed, and its programs end with it
+            self._asked_to_stop(signal.SIGHUP)  # the terminal was closed
             return
         if self._is_ready:
             self._manager.tell(RELOADING=1, MONOTONIC_USEC=time.monotonic_ns() // 1000)
