@@ -1,1 +1,1 @@
-"""Turns the pure core into a running replica."""
+"""The replica: one cluster member that runs the Raft core against SQLite, disk and network."""

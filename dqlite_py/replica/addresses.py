@@ -28,14 +28,14 @@ from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.reachability import PATIENCE_S, Neighbours
 from dqlite_py.seams import replace_file
 
-METHOD: Final = "peers.met"  # answers with [[member id, [peer URL, ...]], ...]
+METHOD: Final = "peers.met"  # the response is [[member id, [peer URL, ...]], ...]
 
 
 class Whereabouts:
-    """Finds members that have moved through others that have met them.
+    """Discovers the new addresses of unreachable members by querying the connected ones.
 
-    Two members that have both moved know each other's old address only. Each finds a third that
-    stayed where it was, tells it where it is now, and asks it for the other.
+    Two members that have both moved know only each other's old address. Each connects to a third
+    member that has not moved, reports its own address there, and requests the other's.
     """
 
     def __init__(self, transport: PeerTransport, router: Calls) -> None:
@@ -43,7 +43,7 @@ class Whereabouts:
         router.register(METHOD, self._serve)
 
     async def run(self) -> None:
-        """Look every few seconds whether a member is missing."""
+        """Query the connected peers every few seconds while any member is unreachable."""
         while True:
             await asyncio.sleep(PATIENCE_S)
             transport = self._transport
@@ -51,7 +51,7 @@ class Whereabouts:
                 await self._ask()
 
     async def _ask(self) -> None:
-        """Ask everybody who is there and speaks a version that knows the answer."""
+        """Request known addresses from each connected peer that supports the call, and dial them."""
         transport = self._transport
         introductions = transport.introductions()
         for member_id in sorted(transport.connected() & introductions.keys()):
@@ -59,7 +59,7 @@ class Whereabouts:
                 continue
             try:
                 answer = await transport.call(member_id, METHOD, b"", PATIENCE_S)
-            except DqliteError:  # whoever does not answer is asked again while one is missing
+            except DqliteError:  # the next round retries
                 continue
             for missing, urls in msgpack.unpackb(answer):
                 transport.also_dial(missing, urls)
@@ -74,30 +74,32 @@ FORMAT: Final = 1
 
 
 class OwnAddresses:
-    """Puts where this member wants to be reached into the member list when it has moved.
+    """Updates this member's peer URLs in the member list after it has moved.
 
-    The member list says where others dial a member. As in etcd, ``member update`` is what lasts,
-    and the URLs a member is started with count when it founds or joins a cluster. They count once
-    more when they are others than at the last start, which a file remembers: then it has moved.
+    Members dial the URLs in the member list. As in etcd, the configured URLs are used when a member
+    bootstraps or joins a cluster, and ``member update`` overrides them. In addition, a member
+    counts as moved if its configured URLs differ from those of its previous start, which a state
+    file records.
     """
 
     def __init__(
         self, env: ReplicaEnv, urls: Sequence[str], neighbours: Neighbours, router: Calls
     ) -> None:
-        """``urls`` are those of this start, ``folder`` is the data directory."""
+        """``urls`` are the peer URLs that this process was started with."""
         self._env = env
         self._urls = urls
         self._path = f"{env.directory}/{PEER_URLS_FILE}"
         self._neighbours = neighbours
         self._router = router
-        self._last: list[str] | None = None  # once it has been read
+        self._last: list[str] | None = None  # None until the state file has been read
         self._unreached_since_s: float | None = None
 
     async def publish(self) -> bool:
-        """Put this member's URLs into the member list if it has moved since its last start.
+        """Update the member list if this member's peer URLs have changed since its previous start.
 
-        Returns False if that can not be said yet, or if the list has one of them for another
-        member, which may have to move first. Raises DiskFailed, and as ``Replica.update_member``.
+        Returns False if the caller should retry later: either it is too early to decide, or another
+        member still has one of the URLs. Raises DiskFailed and the errors of
+        ``ReplicaPort.update_member``.
         """
         if not self._urls:
             return True
@@ -120,10 +122,10 @@ class OwnAddresses:
         return True
 
     def _has_moved(self, record: Member) -> bool | None:
-        """Tell whether the settings are newer than the member list; None if it is too early.
+        """Return whether the configured URLs should replace the listed ones; None if undecided.
 
-        Data of versions that did not write the file say nothing of the last start, and an operator
-        may have changed the list since: then it stands if anybody reaches this member by it.
+        Older releases wrote no state file, and an operator may have updated the member list since.
+        Without the file, the list is kept if any peer reaches this member at a listed URL.
         """
         if self._last:
             return set(self._last) != set(self._urls)
@@ -143,10 +145,10 @@ class OwnAddresses:
         return None
 
     async def _update(self, member_id: int) -> None:
-        """Have the leader change the list, even if it can not say that it leads.
+        """Send the new URLs to the leader, trying every connected peer if no leader is known.
 
-        A leader of a version that dials members only where they are listed never reaches one that
-        has moved, but is reached by it.
+        A leader of an older release dials only listed addresses. It never reaches a member that has
+        moved, but that member can reach it.
         """
         transport, method = self._neighbours.transport, "member.update"
         request = msgpack.packb([member_id, list(self._urls), None, None])
@@ -162,7 +164,7 @@ class OwnAddresses:
     def _load(self) -> list[str]:
         try:
             document: Any = json.loads(self._env.disk.read(self._path))
-        except (FileNotFoundError, ValueError):  # a hint: without one the member list decides
+        except (FileNotFoundError, ValueError):  # without the file, the member list decides
             return []
         match document:
             case {"format": int(version), "peer_urls": list(urls)} if version == FORMAT:

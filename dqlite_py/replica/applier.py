@@ -1,8 +1,8 @@
-"""Committed entries become state: frames are injected, databases created, members changed.
+"""Application of committed log entries to the local databases and catalog.
 
-Entries are applied strictly in log order, by one task. A batch that this member executed as leader
-is already in the virtual WAL and costs nothing here; everything else is injected on the database's
-writer worker, many entries in one job. No SQL runs.
+One task applies entries strictly in log order. A batch that this member executed as leader is
+already in the virtual WAL and needs no further work. For all other entries, the database's writer
+thread injects the page images, many entries per job. Applying never runs SQL.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from dqlite_py.replica.state_changes import StateChanges
 from dqlite_py.replica.unfinished import part_at
 from dqlite_py.vfs.frames import has_deltas, work_bytes
 
-_AGAIN_BYTES: Final = 1 << 20  # of the log, read at a time
+_AGAIN_BYTES: Final = 1 << 20  # read from the log at a time by ``replay_into``
 
 
 class Applier:
-    """Applies what the core says is committed. Event loop only."""
+    """Applies the entries that the Raft core reports as committed. Event loop only."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class Applier:
         self._slow_s = env.limits.slow_apply_s
         self._report = env.warn
         self._queue: deque[Message] = deque()
-        # Term, index and database of what this member executed and proposed, in that order.
+        # The term, index and database of each batch that this member executed and proposed.
         self.executed: deque[tuple[int, int, HostedDatabase]] = deque()
         self._wake = asyncio.Event()
         self._busy = False
@@ -75,17 +75,18 @@ class Applier:
         self._idle.set()
 
     def connect(self, driver: Driver, leadership: Leadership, checkpointer: Checkpointer) -> None:
-        """Name those who go on once something is applied."""
+        """Set the components that are notified after entries have been applied."""
         self._driver = driver
         self._leadership = leadership
         self._checkpointer = checkpointer
 
     def committed(self, term: int, index: int) -> bool:
-        """As leader of ``term`` this member knows that all up to ``index`` may be applied.
+        """Apply this leader's own batches up to the commit ``index``; return whether there were
+        any.
 
-        What it executed is in place already, and clients wait for no more than that: they are
-        answered before the core hands the entries over. Not so if an entry of another kind comes
-        first, or somebody stands between two entries. Returns whether anything was answered.
+        This is the fast path of a write. The pages are already in the virtual WAL, so clients get
+        their results before the Raft core delivers the committed entries. It stops at any other
+        kind of entry, and does nothing while another task holds the apply lock.
         """
         executed, applied = self.executed, self._applied
         if not executed or self._busy or self._queue or applied.lock.locked():
@@ -93,7 +94,7 @@ class Applier:
         began_s, before = self._clock.now_s(), applied.index
         while executed:
             term_then, position, hosted = executed[0]
-            if term_then == term and position > applied.index:  # else it is over, or applied
+            if term_then == term and position > applied.index:  # otherwise the item is obsolete
                 if position > index or position != applied.index + 1:
                     break
                 if not self._take_executed(hosted, term, position):
@@ -103,13 +104,13 @@ class Applier:
             return False
         self._timed(self._clock.now_s() - began_s, before + 1, applied.index - before)
         if self._raw.stable_commit < applied.index:
-            # The core hands them over once this disk has them. Until then only this sees that the
-            # virtual WALs grow.
+            # The core delivers these entries only when the local log has them. Until then, this is
+            # the only place that notices the growth of the virtual WALs.
             self._checkpointer.poke()
         return True
 
     def _take_executed(self, hosted: HostedDatabase, term: int, index: int) -> bool:
-        """Show and answer the batch at (term, index), if this member executed it as leader."""
+        """Commit the batch at (term, index) if this member executed it; return whether it did."""
         batch = hosted.take_speculated(term, index)
         if batch is None:
             return False
@@ -121,7 +122,7 @@ class Applier:
         return True
 
     def submit(self, message: Message) -> None:
-        """Apply committed entries soon; the core bounds how many may be outstanding."""
+        """Queue committed entries for applying. The Raft core limits how many are outstanding."""
         self._leadership.stamper.committed(message.entries)
         applied = self._applied
         busy = self._busy or self._queue or applied.lock.locked()
@@ -137,17 +138,17 @@ class Applier:
         self._wake.set()
 
     def _respond(self, message: Message) -> None:
-        """Tell the core that ``message``'s entries are applied."""
+        """Report to the Raft core that the entries of ``message`` are applied."""
         for response in message.responses:
             self._raw.step(response)
         self._driver.kick()
 
     async def idle(self) -> None:
-        """Return when everything submitted so far is applied."""
+        """Wait until all entries submitted so far are applied."""
         await self._idle.wait()
 
     async def run(self) -> None:
-        """Apply until cancelled; any error means that this replica must stop."""
+        """Apply entries until cancelled. Any error must stop the replica."""
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -162,14 +163,14 @@ class Applier:
             self._idle.set()
 
     async def progressed(self) -> None:
-        """Entries were applied: checkpoint if due, and do not outrun the memory limit."""
+        """Request a checkpoint if one is due, and wait if the virtual WALs are at their limit."""
         await self._changes.check_replayed()
         if self._changes.replayed:
             self._checkpointer.poke()
         self._leadership.check()
         if not self._databases.room.is_set() and self._raw.role is not Role.LEADER:
-            # Not on a leader: there a snapshot's checkpoint waits for entries to be applied, and
-            # the pipeline holds back new ones instead.
+            # A leader must not wait here, because a snapshot's checkpoint waits for entries to be
+            # applied. Its pipelines hold back new batches instead.
             await self._checkpointer.room_to_apply()
 
     async def _apply(self, entries: Sequence[Entry]) -> None:
@@ -184,7 +185,7 @@ class Applier:
             await self.progressed()
 
     async def _wait_for_memory(self, entry: Entry) -> None:
-        """Hold a follower's entry back while its pages would exceed the limit for a full disk."""
+        """Delay a follower's entry while the disk is full and its pages do not fit in memory."""
         content = codec.decode(entry.data) if entry.kind is EntryKind.NORMAL else None
         while isinstance(content, FramesEntry) and self._raw.role is not Role.LEADER:
             if self._checkpointer.has_memory_for(self._databases.created_at(content.database)):
@@ -199,13 +200,16 @@ class Applier:
             self._report("applying entries took long", fields)
 
     async def _apply_run(self, entries: Sequence[Entry], position: int) -> int:
-        """Apply the entry at ``position`` and those like it behind; return the next position."""
+        """Apply the entry at ``position``, plus following ones that can share its job.
+
+        Returns the position of the next entry to apply.
+        """
         entry = entries[position]
         if entry.index <= self._applied.index:
-            return position + 1  # a snapshot installed meanwhile covers it
+            return position + 1  # a snapshot that was installed meanwhile covers it
         if entry.kind is not EntryKind.NORMAL:
-            # Durably known as committed before it takes effect: who restarts without knowing would
-            # count on members that have gone for good.
+            # The commit must be durable before the change takes effect. Otherwise this member could
+            # restart without knowing of it, and depend on members that have been removed.
             await self._driver.make_commit_durable(entry.index)
             self._changes.conf_change(entry)
             self._applied.advance(entry.index)
@@ -221,7 +225,7 @@ class Applier:
         if isinstance(content, PartEntry):
             await self._part(entry, content)
             return position + 1
-        if content is None:  # a new leader's: nobody will end what others have begun
+        if content is None:  # a new leader's no-op aborts all partial transactions
             for each in self._databases.hosted:
                 await each.forget_unfinished()
             self._applied.advance(entry.index)
@@ -243,12 +247,12 @@ class Applier:
         return await self._inject(entries, position, content)
 
     async def bring_up(self, hosted: HostedDatabase, first: int) -> None:
-        """Put in place what the log has from ``first`` on for a database whose file is new here.
+        """Replay the log from index ``first`` into one database whose file was just repaired.
 
-        Everybody else is further on already; the caller holds the lock.
+        The other databases have already applied these entries. The caller holds the apply lock.
         """
         number = hosted.record.creation_index
-        first = max(first, self._storage.first_index())  # parts before it came with a snapshot
+        first = max(first, self._storage.first_index())  # earlier parts came in a snapshot
         while first <= self._applied.index:
             run = self._storage.entries(first, self._applied.index + 1, _AGAIN_BYTES)
             for entry in run:
@@ -266,14 +270,14 @@ class Applier:
             first = run[-1].index + 1
 
     def _advance(self, index: int) -> None:
-        if index > self._applied.index:  # else it is for a database that is being brought up
+        if index > self._applied.index:  # false during ``replay_into``
             self._applied.advance(index)
 
     async def _part(self, entry: Entry, part: PartEntry) -> None:
-        """Put some pages of a transaction in place, or show all of them with the last.
+        """Apply one part of a multi-part transaction. The last part makes all its pages visible.
 
-        The log is kept from the first part on until a file has all of them. So whoever starts
-        again finds them there, wherever its base is.
+        The log is retained from the first part until the database file contains the whole
+        transaction, so a restart finds every part regardless of the database's base.
         """
         hosted = self._databases.created_at(part.content.database)
         if hosted is None:
@@ -292,9 +296,9 @@ class Applier:
             hosted.unfinished = None
             self._advance(index)
             return
-        if unfinished is not None:  # else the log begins behind the first: the file has all of it
+        if unfinished is not None:  # otherwise the first part is trimmed, and the file has them all
             unfinished.append(index)
-            # Not what this member has executed, or is about to take back.
+            # Skip pages that this member executed itself or is about to roll back.
             if index > hosted.base and not (hosted.db.speculative or hosted.rolling_back):
                 await self._put_ahead(hosted, unfinished)
         self._advance(index)
@@ -310,7 +314,7 @@ class Applier:
         self._checkpointer.want()
 
     async def _put_ahead(self, hosted: HostedDatabase, unfinished: list[int]) -> None:
-        """Put in place what has come of a transaction, mostly its newest part alone."""
+        """Inject the parts of a transaction that are not in the WAL yet, usually just the newest."""
         while (number := hosted.db.batches_ahead) < len(unfinished):
             await self._databases.room_for_parts()
             data = part_at(unfinished[number], hosted.received, self._storage)
@@ -331,7 +335,7 @@ class Applier:
                 "which does not exist here"
             )
         self._leadership.stop_speculation(hosted)
-        self.executed.clear()  # of a leadership that is over: they keep databases in memory
+        self.executed.clear()  # these are from an earlier term and keep databases in memory
         if hosted.rolling_back:
             await hosted.rolled_back()
         if has_deltas(first.frames):
@@ -360,7 +364,10 @@ class Applier:
         hosted: HostedDatabase,
         first: FramesEntry,
     ) -> list[tuple[Entry, FramesEntry]]:
-        """Return the run of consecutive frame entries of one database, each checked (rule 1)."""
+        """Return the consecutive frames entries of one database, starting at ``position``.
+
+        Each entry is verified against its predecessor (invariant "exact prefix").
+        """
         run: list[tuple[Entry, FramesEntry]] = []
         content: Content | None = first
         previous, held_bytes = hosted.last_frames, 0
@@ -375,7 +382,7 @@ class Applier:
                 break
             if entry.index > hosted.base:
                 if not hosted.sql_open and content.previous > previous:
-                    # Replay begins at the file's base; the log has been cut behind a newer one.
+                    # Replay starts at the file's base, but the log was trimmed for a newer base.
                     raise CorruptFile(
                         path=hosted.db.path,
                         detail=f"it ends with entry {previous}, and the log goes on from "
@@ -385,6 +392,6 @@ class Applier:
                 previous = entry.index
             run.append((entry, content))
             held_bytes += work_bytes(content.frames)
-            if held_bytes > self._run_bytes_max:  # deltas are small, and what they make is not
+            if held_bytes > self._run_bytes_max:  # small deltas can expand to many full pages
                 break
         return run

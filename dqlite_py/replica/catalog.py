@@ -1,8 +1,9 @@
-"""The replicated state that lives beside the log: members and the list of databases.
+"""The catalog: the replicated list of members and databases.
 
-It changes only when entries are applied, so every member has the same catalogue at the same
-index. The catalogue as of the log's start travels in the manifest and in snapshots (rule 5);
-newer versions are kept in memory so that the log can be trimmed at any applied index.
+The catalog changes only when entries are applied, so it is identical on all members at the same
+index. The manifest and snapshots store the catalog as of the start of the log (invariant "manifest
+before trim"). Later versions are kept in memory, so that the log can be trimmed at any applied
+index.
 """
 
 from __future__ import annotations
@@ -18,40 +19,45 @@ from dqlite_py.raft import ConfState
 from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member
 
-PRIMARY = "etcd"  # the database that every cluster has; the others come and go
+PRIMARY = "etcd"  # holds etcd's keyspace and exists in every cluster
 _VERSION = 1
-_WITNESS_VERSION = 2  # of a catalogue with a witness: versions that know none refuse it
-# In place of the truth value that says "a learner". Members of versions that know no such
-# differences take any true value for it, so entries, manifests and snapshots stay readable to them.
+_WITNESS_VERSION = 2  # used if there is a witness, so that older releases refuse the catalog
+# Values of a member's learner flag. Older releases treat any true value as "learner", so they can
+# still read entries, manifests and snapshots that contain these.
 _STAYS_LEARNER = 2
 _LET_IN = 3
-# Older versions refuse a catalogue with more fields, but they keep any number in the list of
-# removed members. Newer fields are therefore stored there as negative numbers, which match no
-# member id. Each number holds half of a 64-bit field and a tag, so their order does not matter.
+# Older releases refuse a catalog with additional fields, but they preserve any number in the list
+# of removed members. Newer fields are therefore stored in that list as negative numbers, which
+# match no member id. Each number holds half of a 64-bit field and a tag, so their order does not
+# matter.
 _LINEAGE_OF, _PARENT_ID, _BRANCH_INDEX, _LAST_STAMP, _STAMP_COVERS = range(1, 6)
 _HALF_BITS = 32
 
 
 @dataclass(frozen=True, slots=True)
 class DatabaseRecord:
-    """A database that exists: its name, the index of its creation entry, its page size.
+    """The catalog's record of one database.
 
-    A name may be used again after its database was dropped; the index may not.
+    ``creation_index`` is the log index of the entry that created the database, and identifies it.
+    The name can be reused after a drop, but the index cannot.
     """
 
     name: str
     creation_index: int
     page_size: int
-    quota_bytes: int = 0  # 0: no limit of its own
+    quota_bytes: int = 0  # 0 means no quota
 
     @property
     def file_name(self) -> str:
-        """What its files are called, without an ending."""
+        """The name that the database's files share, without an extension."""
         return self.name if self.name == PRIMARY else f"{self.name}-{self.creation_index}"
 
 
 class StampState(NamedTuple):
-    """The facts about commit time stamps that outlive the entries; see ``stamps.Stamper``."""
+    """The state of commit time stamping that must survive trimming of the log.
+
+    See ``CommitStamper``.
+    """
 
     last_us: int = 0
     covers_members: bool = False
@@ -59,7 +65,7 @@ class StampState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Catalog:
-    """Members, databases and ids of removed members at one index.
+    """The members, the databases and the ids of removed members at one log index.
 
     Attributes:
         parent_id: the cluster from which a reset or a restore made this one; 0 if there is none.
@@ -80,13 +86,13 @@ class Catalog:
         return next((m for m in self.members if m.id == member_id), None)
 
     def with_member(self, member: Member) -> Catalog:
-        """Return a catalogue in which ``member`` is added or replaced."""
+        """Return a catalog in which ``member`` is added or replaced."""
         others = [m for m in self.members if m.id != member.id]
         ordered = tuple(sorted([*others, member], key=lambda m: m.id))
         return replace(self, members=ordered)
 
     def without_member(self, member_id: int) -> Catalog:
-        """Return a catalogue without the member; its id stays known as removed."""
+        """Return a catalog without the member, with its id recorded as removed."""
         kept = tuple(m for m in self.members if m.id != member_id)
         removed = self.removed
         if member_id not in removed:
@@ -94,11 +100,11 @@ class Catalog:
         return replace(self, members=kept, removed=removed)
 
     def with_database(self, record: DatabaseRecord) -> Catalog:
-        """Return a catalogue with one more database."""
+        """Return a catalog with the database ``record`` added."""
         return replace(self, databases=(*self.databases, record))
 
     def with_quota(self, creation_index: int, quota_bytes: int) -> Catalog:
-        """Return a catalogue in which the database created at this index has another quota."""
+        """Return a catalog with a new quota for the database created at ``creation_index``."""
         databases = tuple(
             replace(one, quota_bytes=quota_bytes) if one.creation_index == creation_index else one
             for one in self.databases
@@ -106,13 +112,13 @@ class Catalog:
         return replace(self, databases=databases)
 
     def without_database(self, creation_index: int) -> Catalog:
-        """Return a catalogue without the database that the entry at this index created."""
+        """Return a catalog without the database created at ``creation_index``."""
         kept = tuple(d for d in self.databases if d.creation_index != creation_index)
         return replace(self, databases=kept)
 
 
 def pack_member(member: Member) -> list[object]:
-    """Return a member as a msgpack-ready list."""
+    """Return a member record as a list that msgpack can serialize."""
     learner: int = member.is_learner
     if learner:
         learner = _STAYS_LEARNER if member.stays_learner else _LET_IN if member.let_in else True
@@ -127,7 +133,7 @@ def pack_member(member: Member) -> list[object]:
 
 
 def unpack_member(data: list[object]) -> Member:
-    """Inverse of ``pack_member``; raises ValueError for anything else."""
+    """Parse a list made by ``pack_member``. Raises ValueError for any other value."""
     match data:
         case [int(member_id), str(name), [*peer_urls], [*client_urls], int(learner), *witness]:
             return Member(
@@ -145,7 +151,7 @@ def unpack_member(data: list[object]) -> Member:
 
 
 def encode(catalog: Catalog) -> bytes:
-    """Return the catalogue as the manifest's payload."""
+    """Serialize a catalog for a manifest or a snapshot."""
     data: bytes = msgpack.packb(
         [
             _WITNESS_VERSION if any(m.is_witness for m in catalog.members) else _VERSION,
@@ -159,13 +165,13 @@ def encode(catalog: Catalog) -> bytes:
 
 
 def decode(data: bytes, path: str = "catalogue") -> Catalog:
-    """Inverse of ``encode``; raises NewerFormat, naming ``path``, for a version unknown here."""
+    """Parse a serialized catalog. Raises NewerFormat, naming ``path``, for an unknown version."""
     version, *rest = msgpack.unpackb(data)
     if version > _WITNESS_VERSION:
         raise NewerFormat(path=path, found=version, supported=_WITNESS_VERSION)
     cluster_id, members, databases, removed = rest
     fields = _unpack_extensions(removed)
-    # A reset by an older version changes the cluster id and leaves the lineage of the former one.
+    # A reset by an older release changes the cluster id but keeps the former cluster's lineage.
     has_lineage = fields.get(_LINEAGE_OF) == cluster_id
     has_stamps = _LAST_STAMP in fields
     return Catalog(
@@ -205,7 +211,7 @@ def _unpack_extensions(removed: list[int]) -> dict[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """Catalogue and Raft configuration from ``index`` on, until the next version."""
+    """The catalog and Raft configuration that hold from ``index`` until the next change."""
 
     index: int
     conf_state: ConfState
@@ -213,30 +219,30 @@ class Version:
 
 
 class CatalogHistory:
-    """The catalogue's versions between the log's start and the applied index."""
+    """All versions of the catalog between the start of the log and the applied index."""
 
     def __init__(self, first: Version) -> None:
         self._versions = [first]
 
     @property
     def latest(self) -> Version:
-        """The version in force at the applied index."""
+        """The catalog version at the applied index."""
         return self._versions[-1]
 
     def push(self, index: int, *, conf_state: ConfState | None, catalog: Catalog) -> None:
-        """Record what the entry at ``index`` made of the catalogue."""
+        """Record the catalog that results from the entry at ``index``."""
         previous = self.latest
         assert index > previous.index
         self._versions.append(Version(index, conf_state or previous.conf_state, catalog))
 
     def at(self, index: int) -> Version:
-        """Return the version in force right after the entry at ``index`` was applied."""
+        """Return the catalog version that held right after the entry at ``index`` was applied."""
         position = bisect_right(self._versions, index, key=lambda v: v.index) - 1
         assert position >= 0, (index, self._versions[0].index)
         return self._versions[position]
 
     def first_with(self, member_id: int) -> int:
-        """Return the first index kept here at which this member, who is one now, is one."""
+        """Return the earliest retained index from which a current member is in the catalog."""
         index = self.latest.index
         for version in reversed(self._versions):
             if version.catalog.member(member_id) is None:
@@ -245,10 +251,10 @@ class CatalogHistory:
         return index
 
     def trim(self, index: int) -> None:
-        """Forget versions that ended before ``index``."""
+        """Discard the versions that were superseded at or before ``index``."""
         position = bisect_right(self._versions, index, key=lambda v: v.index) - 1
         del self._versions[:position]
 
     def reset(self, version: Version) -> None:
-        """Forget everything: a snapshot replaced the state."""
+        """Replace the whole history by one version, after a snapshot was installed."""
         self._versions = [version]

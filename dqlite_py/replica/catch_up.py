@@ -1,4 +1,4 @@
-"""Log retention for members that were just sent a snapshot."""
+"""Log retention for members that have just been sent a snapshot."""
 
 from __future__ import annotations
 

@@ -1,10 +1,17 @@
-"""When the virtual WAL goes into the database file, and what of the log may then be dropped.
+"""Checkpoints, which move pages from the virtual WALs into the files so the log can be trimmed.
 
-Order (rules 2, 3, 5): sample the base between two entries; make a commit index covering it durable;
-checkpoint up to there; base file; manifest; trim. Others write meanwhile, and wait for none of it.
-Each database has its turn alone; only a snapshot needs all of them at one index.
+The order of steps follows from the invariants "replay before SQL", "durable base" and "manifest
+before trim":
 
-A checkpoint that lacks disk space is repeated later. Until then its pages stay in the virtual WAL
+1. Sample the new base between two entries.
+2. Make a commit index that covers the base durable.
+3. Write the pages up to the base into the database file.
+4. Write the base file, then the manifest, and then trim the log.
+
+Writes continue during all of these steps. Databases are checkpointed one at a time; only a snapshot
+needs all of them at the same index.
+
+A checkpoint that lacks disk space is retried later. Until then its pages stay in the virtual WAL
 and in the log, and the other databases are checkpointed as usual.
 """
 
@@ -29,14 +36,14 @@ from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import CheckpointResult
 
 _RETRY_S = 0.05
-_RETRY_MAX_S = 0.25  # between checkpoints that a reader keeps incomplete
-_PAUSE_FACTOR = 4  # a checkpoint that lacked space is followed by a pause so many times as long
+_RETRY_MAX_S = 0.25  # the longest backoff while readers keep a checkpoint incomplete
+_PAUSE_FACTOR = 4  # after running out of space, pause for this multiple of the attempt's duration
 _PAUSE_MAX_S = 10.0
 _FREEING_INTERVAL_S = 3.0  # between checkpoints that are made only to free disk space
 
 
 class Checkpointer:
-    """Runs checkpoints one at a time. Event loop only."""
+    """Decides when checkpoints are due, and runs them one at a time. Event loop only."""
 
     def __init__(
         self,
@@ -56,31 +63,33 @@ class Checkpointer:
         self._clock = env.clock
         self._counters = env.counters
         self._wanted = asyncio.Event()
-        self.snapshot_wanted = asyncio.Event()  # by a member for which there is none yet
+        self.snapshot_wanted = asyncio.Event()  # set while a member waits for a new snapshot
         self._last_index = env.applied.index
-        self._held_bytes = 0  # what a finished checkpoint left in the WAL because of readers
-        self._copied_bytes = 0  # what the WAL had when the one under way began
+        self._held_bytes = 0  # checkpointed pages that readers keep in the WALs
+        self._copied_bytes = 0  # the size of the WALs when the current checkpoint began
         self._failures = 0
-        self._primary_repeats = 0  # its checkpoints in this round, beyond the first
+        self._primary_repeats = 0  # extra checkpoints of the primary database in this round
         self._is_urgent = False  # a snapshot has waited too long for readers
-        self.lacks_space = False  # the last round of checkpoints did
-        self._may_apply = asyncio.Event()  # see ``room_to_apply``
-        self._freed_index, self._freed_s = 0, -math.inf  # when space was last freed on request
-        # Held during a checkpoint, and by a snapshot for as long as the files must not change.
+        self.lacks_space = False  # whether the last round of checkpoints ran out of disk space
+        self._may_apply = asyncio.Event()  # see ``wait_for_wal_capacity``
+        self._freed_index, self._freed_s = 0, -math.inf  # the last checkpoint made to free space
+        # Held during a checkpoint, and while a snapshot or copy needs the files to stay unchanged.
         self.lock = asyncio.Lock()
         self.completed = 0
 
     def poke(self) -> None:
-        """Something was applied or executed: is a checkpoint due?"""
+        """Request a checkpoint if the WALs or the log have grown enough, and enforce the hard
+        limit.
+        """
         limits = self._limits
         wal_bytes = self._databases.wal_bytes
-        if self._held_bytes:  # the next write frees it, and what came since counts whole
+        if self._held_bytes:  # the next write frees these pages, so do not discount newer ones
             saved_bytes = sum(one.db.saved_bytes for one in self._databases.hosted)
             self._held_bytes = min(self._held_bytes, wal_bytes, saved_bytes)
         self._copied_bytes = min(self._copied_bytes, wal_bytes)
         if wal_bytes - self._held_bytes >= limits.checkpoint_hard_bytes:
             self._databases.room.clear()
-            self._wanted.set()  # the one under way may be given up, and nothing else makes room
+            self._wanted.set()  # the current checkpoint may be cancelled, so request another
             self._update_primary_room()
         new_bytes = wal_bytes - max(self._held_bytes, self._copied_bytes)
         due = new_bytes >= limits.checkpoint_soft_bytes
@@ -88,9 +97,10 @@ class Checkpointer:
             self._wanted.set()
 
     def _update_primary_room(self) -> None:
-        """At the hard limit, give etcd's database a third more, so it does not wait for SQL's.
+        """Give the primary database headroom beyond the hard limit, so SQL cannot block etcd.
 
-        A follower applies entries in order, so there the headroom is for all databases together.
+        The headroom is a third of the limit. A follower applies entries in order, so there the
+        headroom applies to all databases together.
         """
         databases, hard_bytes = self._databases, self._limits.checkpoint_hard_bytes
         headroom_bytes, primary = hard_bytes // 3, databases.primary
@@ -105,14 +115,14 @@ class Checkpointer:
             self._leadership.pump()
 
     def want(self) -> None:
-        """A checkpoint is due, whatever the WALs hold in memory."""
+        """Request a checkpoint regardless of the size of the WALs."""
         self._wanted.set()
 
     def space_is_short(self, is_short: bool, applied_by_all: int) -> None:
-        """Take the state of this member's disk; cheap enough to be called on every tick.
+        """Record whether this member's disk is short of space. Cheap enough for every tick.
 
-        While space ``is_short``, checkpoints are frequent, and the log keeps for other members only
-        what lies behind ``applied_by_all``, the lowest applied index of those that are running.
+        While space is short, checkpoints are frequent, and the log retains for other members only
+        the entries after ``applied_by_all``, the lowest applied index of all running members.
         """
         index = min(applied_by_all, self._applied.index)
         self._changes.unneeded_up_to = index if is_short else 0
@@ -122,19 +132,20 @@ class Checkpointer:
             self._wanted.set()
 
     async def room_to_apply(self) -> None:
-        """Return when the virtual WALs have room again, or no checkpoint can make any.
+        """Wait until the virtual WALs may grow again, or until checkpoints lack disk space.
 
-        Without disk space a follower goes on, so that it reaches the entries that free some, such
-        as a drop. ``has_memory_for`` bounds its pages then.
+        On a full disk a follower keeps applying, so that it reaches entries that free space, such
+        as a drop. ``has_memory_for`` limits its memory in that case.
         """
         while not (self._databases.primary_room.is_set() or self.lacks_space):
             self._may_apply.clear()
             await self._may_apply.wait()
 
     def has_memory_for(self, hosted: HostedDatabase | None) -> bool:
-        """Tell whether a follower may take more pages of a database while checkpoints lack space.
+        """Return whether a follower may inject more pages into a database.
 
-        All WALs together may hold twice the hard limit, and that of etcd's database always once.
+        This only limits memory while checkpoints lack disk space. All WALs together may then hold
+        twice the hard limit, and the primary database's WAL may always reach the hard limit.
         """
         hard_bytes = self._limits.checkpoint_hard_bytes
         if not self.lacks_space or self._databases.wal_bytes < 2 * hard_bytes:
@@ -142,7 +153,7 @@ class Checkpointer:
         return hosted is None or (hosted.machine.remembers and hosted.db.wal_bytes < hard_bytes)
 
     async def run(self) -> None:
-        """Checkpoint whenever one is due, until cancelled."""
+        """Run a round of checkpoints whenever one is requested, until cancelled."""
         while True:
             await self._wanted.wait()
             self._wanted.clear()
@@ -156,19 +167,20 @@ class Checkpointer:
 
     @asynccontextmanager
     async def still(self) -> AsyncIterator[None]:
-        """Hold ``lock``, for a checkpoint and what must follow it at once.
+        """Hold ``lock``, so that no other task checkpoints or replaces the database files.
 
-        Not before the log is replayed: a torn checkpoint may have left newer pages in the files.
-        And that is waited for without the lock, for a snapshot may have to be installed first.
+        This first waits for the start-up replay, because an interrupted checkpoint may have left
+        pages in the files that are newer than their base. It waits without the lock, because the
+        replay may need a snapshot to be installed.
         """
         await self._changes.replay()
         async with self.lock:
             yield
 
     async def now(self) -> None:
-        """Checkpoint until everything applied at some moment after the call is in the files.
+        """Checkpoint every database, up to at least the current applied index.
 
-        Raises CopyRefused if some of it finds no disk space.
+        Raises CopyRefused if any of them lacks disk space.
         """
         done: list[HostedDatabase] = []
         shortages: list[DiskFull] = []
@@ -182,9 +194,10 @@ class Checkpointer:
             raise CopyRefused from shortages.pop()
 
     async def _each(self, done: list[HostedDatabase], shortages: list[DiskFull]) -> bool:
-        """Checkpoint what is not ``done``, one after the other, and trim the log after all.
+        """Checkpoint each database that is not in ``done``; trim the log once all are done.
 
-        A database that lacks space counts as done, and its error is added to ``shortages``.
+        Returns whether all are done. A database that lacks space counts as done, and its error is
+        added to ``shortages``.
         """
         async with self.still():
             index, complete = self._last_index, True
@@ -198,7 +211,7 @@ class Checkpointer:
                 except CorruptFile as error:
                     if not self._databases.heals(error):
                         raise
-                    done.append(hosted)  # its pages stay in the log for the file that is to come
+                    done.append(hosted)  # its pages stay in the log for the replacement file
                     hosted.db.put_aside()
                     continue
                 except DiskFull as error:
@@ -214,8 +227,8 @@ class Checkpointer:
                 self._last_index = index
                 if not shortages or self._databases.wal_bytes < self._limits.checkpoint_hard_bytes:
                     self._room_again()
-                # Still under the lock: an installation must not come between base and manifest.
-                # A dropped one's, too: until its base says so, a replay needs its entries.
+                # Trim under the lock, so that no snapshot is installed between base and manifest.
+                # Dropped databases count too: a replay needs their entries until their base moves.
                 try:
                     await self._changes.trim(min([index, *map(_saved, self._databases.present)]))
                 except DiskFull as error:
@@ -223,7 +236,7 @@ class Checkpointer:
             return complete
 
     def _repeat_primary_if_due(self, done: list[HostedDatabase]) -> None:
-        """Go on checkpointing etcd's database while readers of another prolong the round."""
+        """Checkpoint the primary database again while another database's readers prolong the round."""
         primary = self._databases.primary
         if primary is not None and primary in done:
             unsaved_bytes = primary.db.wal_bytes - primary.db.saved_bytes
@@ -234,10 +247,10 @@ class Checkpointer:
     async def completed_at(
         self, databases: Sequence[HostedDatabase] | None = None, *, drained: bool = False
     ) -> int:
-        """Like ``checkpoint``, again and again until it is complete.
+        """Retry ``checkpoint`` until it completes, and return the new base.
 
-        Tenants' queries can delay it for ``reader_age_max_s`` at most. Raises CopyRefused if it
-        finds no disk space.
+        Tenants' queries can delay it by at most ``max_reader_age_s``. Raises CopyRefused if the
+        disk is full.
         """
         urgent_s = self._clock.now_s() + self._limits.reader_age_max_s
         try:
@@ -265,15 +278,16 @@ class Checkpointer:
     async def checkpoint(
         self, databases: Sequence[HostedDatabase] | None = None, *, drained: bool = False
     ) -> int | None:
-        """Checkpoint these databases, or all, at one index; the caller is within ``still``.
+        """Checkpoint the given databases, or all, at one index. Call it within ``exclusive``.
 
-        With ``drained`` no entry behind that was made before the call. Returns the index up to
-        which the files hold everything (the new base), durable, or None when readers kept a
-        checkpoint from completing. Raises DiskFull, once no thread is at work on the files.
+        Returns the new base, which is durable, or None if readers kept a checkpoint from
+        completing. With ``drained``, it first waits for all batches in flight, so that every entry
+        after the base was made after this call. Raises DiskFull, but only after all threads have
+        stopped writing the files.
         """
         index, runs = await (self._drained_sample if drained else self._sample)(databases)
         self._copied_bytes = self._databases.wal_bytes
-        # Rule 2: this covers every frame that the checkpoints will write.
+        # This covers every frame that will be written (invariant "replay before SQL").
         await self._driver.store_commit(index)
         for run in runs:
             await run.hosted.wake()
@@ -293,7 +307,7 @@ class Checkpointer:
         return index if complete else None
 
     async def _free_wals(self, runs: list[_Run]) -> None:
-        """Empty the WALs. At the hard limit readers must go, however young they are (rule 7)."""
+        """Free the memory of checkpointed pages. At the hard limit, interrupt readers of any age."""
         crowded = self._databases.wal_bytes >= self._limits.checkpoint_hard_bytes
         for run in runs:
             await run.hosted.free_wal(
@@ -302,7 +316,10 @@ class Checkpointer:
             )
 
     async def _sample(self, chosen: Sequence[HostedDatabase] | None) -> tuple[int, list[_Run]]:
-        """Take the base between two entries (rule 3), and what each database is there."""
+        """Sample the new base, and each database's state, between two entries.
+
+        See invariant "durable base".
+        """
         async with self._applied.lock:
             index = self._applied.index
             runs = [_Run(hosted, index) for hosted in self._chosen(chosen)]
@@ -311,29 +328,29 @@ class Checkpointer:
     async def _drained_sample(
         self, chosen: Sequence[HostedDatabase] | None
     ) -> tuple[int, list[_Run]]:
-        """Like ``_sample``, at a moment when nothing is executing or uncommitted.
+        """Like ``_sample``, but at a moment when no batch is executing or uncommitted.
 
         A database that is created meanwhile executes nothing before the sample, and one that is
-        dropped is left out of it. Neither starts the wait again, which might then never end.
+        dropped is left out. Neither event restarts the wait, which could otherwise never end.
         """
         while True:
             with self._leadership.gating_new_databases() as gates:
-                # The primary is last, so that the most clients wait for no other database.
+                # The primary database has the most clients, so its gate closes last.
                 for hosted in reversed(self._chosen(chosen)):
                     gates.callback(self._leadership.close_gate(hosted))
                     await self.drained(hosted)
                 sample = await self._sample(chosen)
-                # The leadership may have been lost and won again meanwhile.
+                # Leadership may have been lost and regained meanwhile.
                 if not any(one.speculation or one.rolling_back for one in self._chosen(chosen)):
                     return sample
             await asyncio.sleep(_RETRY_S)
 
     async def drained(self, hosted: HostedDatabase) -> None:
-        """Return when nothing is executing or uncommitted in a database.
+        """Wait until a database has no executing or uncommitted batch.
 
-        A batch may wait for the acknowledgement of a member that itself waits for a snapshot, which
-        waits for this. After an election timeout what was executed is therefore taken back; its
-        entries stay in the log and the clients are told that the outcome is unknown.
+        A batch may need the acknowledgement of a member that is waiting for a snapshot, which in
+        turn waits for this method. To break that deadlock, the speculation is rolled back after an
+        election timeout. Its entries stay in the log, and its clients get an unknown outcome.
         """
         timeout_s = self._driver.election_timeout_s
         pipeline = self._leadership.pipeline_of(hosted)
@@ -346,16 +363,16 @@ class Checkpointer:
         await hosted.rolled_back()
 
     def dropped(self, hosted: HostedDatabase, index: int) -> None:
-        """A database was dropped by the entry at ``index``: close it when nobody is at it."""
+        """Close the database that was dropped at ``index``, as soon as its file is not in use."""
         self._tasks.spawn(self._discard_when_possible(hosted, index))
 
     async def _discard_when_possible(self, hosted: HostedDatabase, index: int) -> None:
         await when_space_allows(partial(self._discard, hosted, index))
         if self._changes.unneeded_up_to:
-            self._freed_index = 0  # the log may have been kept for this database
+            self._freed_index = 0  # the log may have been retained for this database
 
     async def _discard(self, hosted: HostedDatabase, index: int) -> None:
-        async with self.lock:  # a checkpoint or a snapshot may be at it
+        async with self.lock:  # a checkpoint or a snapshot may be using the file
             await hosted.rolled_back()
             await self._driver.store_commit(index)  # a replay must not stop before the drop
             await self._databases.discard(hosted, index)
@@ -372,21 +389,21 @@ class Checkpointer:
         return complete
 
     def _log_has_waited_too_long(self) -> bool:
-        """Tell whether etcd has written as much as the hard limit since this round began."""
+        """Return whether etcd's writes during this round add up to the hard limit of the WALs."""
         limits = self._limits
         return self._primary_repeats * limits.checkpoint_soft_bytes >= limits.checkpoint_hard_bytes
 
     async def _finish(self, run: _Run) -> bool:
         assert run.future is not None
         try:
-            # Shielded: a cancelled future would look as if the thread were done.
+            # The shield keeps a cancellation from making the thread appear finished.
             complete = (await asyncio.shield(run.future)).complete
             self._counters.checkpoint_s.observe(run.taken_s)
-        except ReadersBusy:  # a rollback, or frames that are just being moved
+        except ReadersBusy:  # a rollback is running, or frames are being moved
             return False
         if not complete:
-            # Readers stand on old snapshots: first those over age must go, then all but those that
-            # have gone before, and at the hard limit these too.
+            # Readers hold old snapshots. Interrupt the oldest, and halve the allowed age after each
+            # failure. At the hard limit, also interrupt reads that were interrupted before.
             patience_s = self._limits.reader_age_max_s / (1 << min(self._failures, 16))
             if self._databases.wal_bytes >= self._limits.checkpoint_hard_bytes:
                 patience_s = 0.0
@@ -399,23 +416,26 @@ class Checkpointer:
 
 
 def _saved(hosted: HostedDatabase) -> int:
-    """Return the last index at which the log may end for this database's file."""
+    """Return the highest index up to which this database allows the log to be trimmed."""
     return hosted.needs_log_from - 1
 
 
 class _Run:
-    """One database's checkpoint, up to where it is when this is made: between two entries."""
+    """The checkpoint of one database. Create it between two entries: that fixes its new base."""
 
     def __init__(self, hosted: HostedDatabase, index: int) -> None:
         self.hosted = hosted
-        self.base = BaseIndex(index, hosted.last_frames, hosted.last_note)  # once it is complete
-        self.taken_s = 0.0  # once it has ended
+        self.base = BaseIndex(index, hosted.last_frames, hosted.last_note)  # valid once complete
+        self.taken_s = 0.0  # set when the checkpoint ends
         self.future: asyncio.Future[CheckpointResult] | None = None
         self._hold = hosted.db.hold()
         hosted.unfinished_at_base = list(hosted.unfinished or ())
 
     def start(self, clock: Clock, confirm_base: Callable[[HostedDatabase], None]) -> None:
-        """Queue the checkpoint; see ``DatabaseSet.confirm_base``."""
+        """Queue the checkpoint on the database's checkpoint thread.
+
+        ``confirm_base`` runs first; see ``DatabaseSet.write_pending_base``.
+        """
         hosted = self.hosted
 
         def job() -> CheckpointResult:
@@ -424,10 +444,10 @@ class _Run:
             save = partial(hosted.undo.save, hosted.recorded)
             result = hosted.db.checkpoint(end=self._hold.position, save=save)
             if result.complete:
-                hosted.store_sums(self.base)  # whoever asked may have given up meanwhile
+                hosted.store_sums(self.base)  # done here because the caller may be cancelled
             self.taken_s = clock.now_s() - began_s
             return result
 
         self.future = self.hosted.checkpointer.run(job)
-        # Nobody may wait for it any more, or another one may have failed first.
+        # Retrieve the exception, because the caller may be cancelled or may fail on another run.
         self.future.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -18,9 +18,9 @@ from dqlite_py.replica.env import ReplicaEnv
 TOLERANCE_S: Final = 1.0
 """Clocks agree if they differ by at most this much."""
 
-_READING_AGE_MAX_S: Final = 5.0  # an older reading of a peer's clock has no vote
+_READING_AGE_MAX_S: Final = 5.0  # older readings of a peer's clock are ignored
 _VOTE_VALID_S: Final = 0.1
-_OWN_JUMP_S: Final = 0.001  # a larger change of the local wall clock invalidates the vote
+_OWN_JUMP_S: Final = 0.001  # a larger jump of the local wall clock invalidates the cached vote
 _OWN_ATTEMPTS: Final = 3
 _WARN_AFTER_S: Final = 10.0
 
@@ -29,11 +29,11 @@ class Reading(NamedTuple):
     """The cluster time at one moment.
 
     Attributes:
-        unix_s: if the time is not reliable, the last reliable time plus the monotonic time since,
-            or the local wall clock if there has been none.
+        unix_s: the Unix time. If it is not reliable, this is the last reliable time plus the
+            monotonic time since, or the local wall clock if there has been no reliable time.
         is_reliable: whether the clocks of a majority of the voters agree.
-        steps: how often the reliable time has moved by more than ``TOLERANCE_S`` against the
-            monotonic clock, in either direction, since this process started.
+        clock_steps: how often the reliable time has jumped by more than ``CLOCK_TOLERANCE_S``
+            against the monotonic clock, in either direction, since this process started.
         problem: why the time is not reliable, as a sentence; empty if it is reliable.
     """
 

@@ -16,24 +16,25 @@ from dqlite_py.replica.read_index import AppliedIndex
 
 
 class CommitNews:
-    """Decides when followers hear of a commit index that no entry has told them.
+    """Decides when the leader sends followers a commit index that no append has carried.
 
-    Every append tells it, so while commands follow one another the next entry brings the news, and
-    messages of its own would cost as much again as the entry itself. Followers then apply up to
-    ``delay_s`` later; nobody is answered later, because answers rest on the leader's commit index.
-    A command that came alone is told of at once: nothing may follow it.
+    Every append carries the commit index, so under steady load separate notifications would only
+    double the number of messages. They are therefore delayed by up to ``delay_s``. Followers apply
+    that much later, but clients are not affected, because responses depend only on the leader's
+    commit index. The commit of an isolated write is sent immediately, since no append may follow
+    it.
     """
 
     def __init__(self, tell: Callable[[], None], delay_s: float) -> None:
-        """``tell`` sends what there is to tell then."""
+        """``notify`` sends the current commit index to the followers that lack it."""
         self._tell = tell
         self._delay_s = delay_s
-        self._last_s = -math.inf  # when there was news before
+        self._last_s = -math.inf  # when a notification was last scheduled
         self._due_s: float | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def untold(self) -> None:
-        """There is a commit index that not every follower has been told."""
+        """Notify followers of a new commit index: now if the leader was idle, else after a delay."""
         if self._due_s is not None:
             return
         loop = asyncio.get_running_loop()
@@ -47,11 +48,11 @@ class CommitNews:
             self._timer = loop.call_at(self._due_s, self._fire)
 
     def told(self) -> None:
-        """An entry has brought the news, or ``tell`` was called."""
+        """Cancel the pending notification, because the commit index has been sent."""
         self._due_s = None
 
     def stop(self) -> None:
-        """Call ``tell`` no more."""
+        """Cancel the pending notification and its timer."""
         self._due_s = None
         if self._timer is not None:
             self._timer.cancel()
@@ -60,8 +61,8 @@ class CommitNews:
     def _fire(self) -> None:
         self._timer = None
         loop = asyncio.get_running_loop()
-        # The very number that the timer was set to: one computed otherwise may differ by the last
-        # bit, and on a clock that stands still the timer would fire for ever.
+        # Compare with the exact value that the timer was set to. A recomputed value may differ in
+        # the last bit, and on a simulated clock the timer would then fire forever.
         if self._due_s is not None and loop.time() < self._due_s:
             self._timer = loop.call_at(self._due_s, self._fire)
         elif self._due_s is not None:
@@ -70,15 +71,15 @@ class CommitNews:
 
 
 class ApplyPace:
-    """Hands committed entries over, in order; a few at a time while more is coming.
+    """Collects committed entries on a follower for a short time, to apply several at once.
 
-    Applying one small entry costs nearly as much as applying several. A leader whose commands
-    follow one another tells each commit index with the next entry, so what it commits waits for
-    company. Nobody waits for it meanwhile: who does makes the follower apply at once.
+    Applying one small entry costs nearly as much as applying several. Under steady load each append
+    commits the previous entry, so committed entries are held briefly while more are expected. They
+    are flushed as soon as any task waits for the applied index.
     """
 
     applier: Applies
-    """Is given what is to be applied, at most ``delay_s`` late."""
+    """Receives the committed entries, in order and at most ``delay_s`` late."""
 
     def __init__(self, applied: AppliedIndex, delay_s: float) -> None:
         self._applied = applied
@@ -88,7 +89,7 @@ class ApplyPace:
         applied.hurry = self.now
 
     def hand_over(self, messages: Sequence[Message], *, more_comes: bool) -> None:
-        """Apply ``messages`` and what is held, now or, if ``more_comes``, when there is more."""
+        """Add committed entries. Flush them now, unless more are expected and no task is waiting."""
         self._held += messages
         if not more_comes or self._applied.awaited:
             self.now()
@@ -96,14 +97,14 @@ class ApplyPace:
             self._timer = asyncio.get_running_loop().call_later(self._delay_s, self.now)
 
     def now(self) -> None:
-        """Apply what is held."""
+        """Submit all pending entries to the applier."""
         self.stop()
         held, self._held = self._held, []
         for message in held:
             self.applier.submit(message)
 
     def stop(self) -> None:
-        """Hold for ever what is held: there will be no later."""
+        """Cancel the timer, without submitting the pending entries."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -1,8 +1,8 @@
-"""What the replica asks of the layers above it, and what it offers them.
+"""The interfaces between the replica and the layers above it.
 
-It replicates transactions of SQLite databases, and knows nothing of keys, revisions or
-leases: a ``Machine`` executes opaque commands in the leader's SQLite transaction, and is told on
-every member when an entry has been applied.
+The replica replicates SQLite transactions and knows nothing about keys, revisions or leases. A
+``StateMachine`` executes opaque commands inside the leader's SQLite transaction, and is notified on
+every member when an entry has been applied. Services call the replica through ``ReplicaPort``.
 """
 
 from __future__ import annotations
@@ -23,149 +23,169 @@ T = TypeVar("T")
 
 
 class Session(Protocol):
-    """A SQLite connection as seen by SQL code above ``db`` (an ``apsw.Connection`` fits)."""
+    """The methods of a SQLite connection that state machines and queries may use.
+
+    An ``apsw.Connection`` implements this protocol.
+    """
 
     def execute(
         self, statements: str, bindings: Sequence[Any] | Mapping[str, Any] | None = None
     ) -> Iterable[tuple[Any, ...]]:
-        """Run one statement lazily; iterate the result to its end or call ``fetchall``."""
+        """Execute one statement lazily. The caller must iterate the result to its end."""
 
     def executemany(self, statements: str, sequenceofbindings: Iterable[Sequence[Any]]) -> object:
-        """Run one statement without results for each of some bindings."""
+        """Execute a statement that returns no rows once for each set of bindings."""
 
 
 class Command(Protocol):
-    """What the replica must know of a command besides handing it on."""
+    """The properties of a write command that the replica needs; the rest is opaque to it."""
 
     @property
     def size_bytes(self) -> int:
-        """Its size when serialised, for the bounds of queues and batches."""
+        """The serialized size of the command, which counts against queue and batch limits."""
 
     @property
     def leader_bound(self) -> bool:
-        """Whether it rests on this very leadership, so that it must not be sent elsewhere."""
+        """Whether the command is valid only under the current leader and must not be forwarded."""
 
     @property
     def is_step(self) -> bool:
-        """Whether it is one of many long steps of the server's own work, which share no entry."""
+        """Whether the command is one step of a long maintenance job, such as a compaction.
+
+        Each such step gets its own log entry.
+        """
 
 
 class WriteIntent(Protocol):
-    """Describes the running transaction of a database to its budget. Writer thread only."""
+    """Describes a database's running transaction to its ``WriteBudget``. Writer thread only."""
 
     @property
     def is_limited(self) -> bool:
-        """Whether it may be refused; the machine's own opening transaction may not."""
+        """Whether the budget may refuse the transaction; False while the state machine opens."""
 
     @property
     def only_deletes(self) -> bool:
-        """Whether it has only removed data so far, and may therefore use more of a full disk."""
+        """Whether the transaction has only deleted data so far, and may use more of a full disk."""
 
     @property
     def hidden_bytes(self) -> int:
-        """An upper bound for its growth that does not count against the database's quota."""
+        """An upper bound for the transaction's growth that does not count against the quota."""
 
     def reset(self) -> None:
-        """A new transaction begins."""
+        """Clear the state at the start of a new transaction."""
 
 
 class Machine(Protocol):
-    """The state machine kept in one database. Methods marked (writer) run on its writer thread
-    inside a transaction, on the leader only; those marked (loop) run on the event loop."""
+    """The state machine that is stored in one database.
+
+    Methods marked (writer) run only on the leader, on the database's writer thread, inside a
+    transaction. Methods marked (loop) run on the event loop.
+    """
 
     refuses_first: bool
-    """Whether ``execute`` changes rows alone, and raises a refusal before it changes one."""
+    """Whether ``execute`` changes only rows, and raises any refusal before it changes one."""
 
     remembers: bool
-    """Whether memory follows the tables: its database is then open for SQL all the time, and told
-    by ``reloaded`` of what is in it. Otherwise it is opened when somebody wants it."""
+    """Whether the state machine keeps state in memory that is derived from its tables.
+
+    If so, its database is always open for SQL, and ``reloaded`` rebuilds that state. Otherwise the
+    database's connections are opened on demand.
+    """
 
     @property
     def intent(self) -> WriteIntent | None:
-        """Describes its transactions; None if free space and the quota never end one."""
+        """The description of the running transaction; None if no space limit or quota applies."""
 
     @property
     def placed(self) -> Callable[[Sequence[Any], int, bool], None] | None:
-        """(loop) Told of a batch's results, refusals among them, the index of the last entry that
-        they rest on, and whether that is the batch's own; None if it does not matter."""
+        """(loop) An optional callback that receives the results of each executed batch.
+
+        Its arguments are the results, including refusals; the index of the last entry that they
+        depend on; and whether that entry is the batch's own.
+        """
 
     def is_quick(self, command: Any) -> bool:
-        """(loop) Whether executing it takes well under a millisecond, however large the database.
+        """(loop) Return whether ``command`` takes well under a millisecond at any database size.
 
-        Such commands may be executed on the event loop.
+        Such a command may be executed inline on the event loop.
         """
 
     def open(self, session: Session, newest: bytes = b"") -> None:
-        """(writer) Create the schema if absent and load counters from SQLite.
+        """(writer) Create the schema if it is missing, and load counters from SQLite.
 
-        ``newest`` is the note of the last entry that changed the database, empty if nobody knows.
-        Called in a transaction of its own before the first batch of each term and again after
-        every rollback.
+        ``newest`` is the metadata of the last entry that changed the database, or empty if that is
+        unknown. This method runs in its own transaction, before the first batch of each term and
+        after every rollback.
         """
 
     def execute(self, session: Session, command: Any) -> Any:
         """(writer) Execute one command inside its savepoint and return its result.
 
-        Raises ``RequestRefused`` for a definite refusal: the savepoint is rolled back and the
-        error becomes the command's answer. Must not commit, roll back or open savepoints that it
-        does not close.
+        Raise ``RequestRefused`` for a definite refusal: the savepoint is then rolled back, and the
+        client receives the error. The method must not commit, roll back, or leave a savepoint open.
         """
 
     def mark(self) -> Any:
-        """(writer) Return counters to restore if the savepoint is rolled back."""
+        """(writer) Return the in-memory counters, for ``restore`` after a savepoint rollback."""
 
     def restore(self, mark: Any) -> None:
-        """(writer) Restore counters; pairs with ROLLBACK TO."""
+        """(writer) Restore the counters returned by ``mark``, together with ROLLBACK TO."""
 
     def note(self) -> bytes:
-        """(writer) Return what ``applied`` needs on every member about this batch; <= 1 KiB."""
+        """(writer) Return up to 1 KiB of metadata about this batch, to be stored in its log entry.
+
+        Every member passes the metadata to ``before_apply`` and ``applied``.
+        """
 
     def applied(self, index: int, note: bytes) -> None:
-        """(loop) The entry at ``index`` is committed and its pages are visible to readers here.
+        """(loop) Handle the committed entry at ``index``, whose pages local readers can now see.
 
-        Called on every member in log order, on the leader too. Must be quick and not raise.
+        Called in log order on every member, including the leader. It must be fast and must not
+        raise.
         """
 
     def before_apply(self, note: bytes) -> None:
-        """(loop) The entry is committed and its pages are about to become visible here.
+        """(loop) Prepare for a committed entry whose pages are about to become visible locally.
 
-        Lets a compact revision be raised before the rows below it vanish. Not called where they
-        are visible already, on the leader that executed them.
+        This lets the keyspace raise its compact revision before the compacted rows disappear. It is
+        not called on the leader that executed the entry, where the pages are already visible.
         """
 
     def reloaded(self, session: Session) -> None:
-        """(loop) State was replaced: after start-up replay or snapshot install. Read counters."""
+        """(loop) Rebuild in-memory state after the start-up replay or a snapshot installation."""
 
     def quota_changed(self, quota_bytes: int) -> None:
-        """(loop) The database may have so many bytes from now on; 0: no limit of its own."""
+        """(loop) Set the database's size quota in bytes; 0 means no quota."""
 
 
 class RoutedMachine(Machine, Protocol):
-    """The machine of the database that every cluster has: any member takes its commands."""
+    """The state machine of the primary database, whose commands any member accepts and forwards."""
 
     def disks_full(self, member_ids: frozenset[int]) -> None:
-        """(loop) These members have no space for keys: refuse commands that add data, if any."""
+        """(loop) Set the members that lack disk space. While there are any, refuse to add data."""
 
     def encode_command(self, command: Any) -> bytes:
-        """(loop) Serialise a command for forwarding to the leader."""
+        """(loop) Serialize a command for forwarding to the leader."""
 
     def decode_command(self, data: bytes) -> Any:
-        """(loop) Inverse of ``encode_command``."""
+        """(loop) Parse a command that ``encode_command`` serialized."""
 
     def encode_result(self, result: Any) -> bytes:
-        """(loop) Serialise a result for the member that forwarded the command."""
+        """(loop) Serialize a result for the member that forwarded the command."""
 
     def decode_result(self, data: bytes) -> Any:
-        """(loop) Inverse of ``encode_result``."""
+        """(loop) Parse a result that ``encode_result`` serialized."""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One member of the cluster, as replicated inside membership-change entries.
+    """The record of one cluster member, as replicated in membership-change entries.
 
-    A witness votes and has no databases. Of learners only, two things more are known.
-    ``stays_learner``: it becomes a voter when somebody promotes it, and not by itself. ``let_in``:
-    its server came to join, and nobody had added it; it is removed if that server never serves.
+    Attributes:
+        stays_learner: the learner is not promoted automatically, only on request.
+        is_self_joined: the learner's server joined without having been added first. The leader
+            removes the member if that server never starts serving.
+        is_witness: the member votes but stores no databases.
     """
 
     id: int
@@ -185,11 +205,11 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A snapshot of this replica's consensus state."""
+    """This replica's Raft state and the size of its primary database at one moment."""
 
     member_id: int
     cluster_id: int
-    leader_id: int  # 0 when none is known
+    leader_id: int  # 0 if no leader is known
     term: int
     last_index: int
     commit_index: int
@@ -197,35 +217,36 @@ class Status:
     is_learner: bool
     db_size_bytes: int
     db_size_in_use_bytes: int
-    # A leader's: False while a server lacks more than the witness has, None while that is unknown.
+    # On a leader: whether the witness retains every entry that a server lacks; None if unknown.
     witness_covers: bool | None = True
 
 
 @dataclass(frozen=True, slots=True)
 class DatabaseStatus:
-    """One of the databases beside the primary, as it is on this member."""
+    """The size and quota of one user database on this member."""
 
     name: str
     size_bytes: int
-    quota_bytes: int  # 0: no limit of its own
-    newest_frames: int  # index of the newest committed entry that changed it
+    quota_bytes: int  # 0 means no quota
+    newest_frames: int  # the newest committed entry that changed the database
 
 
 @dataclass(frozen=True, slots=True)
 class DatabaseCopy:
-    """A file that no write reaches any more. Whoever asked for it closes it, whatever happens."""
+    """An immutable copy of one database file. The caller must always close it."""
 
-    index: int  # everything up to it in the log is in the copy, and nothing else
+    index: int  # the copy reflects exactly the log entries up to this index
     size_bytes: int
     sha256: bytes
-    read: Callable[[int], Awaitable[bytes]]  # a piece that begins at an offset
-    close: Callable[[], None]  # deletes the file, in the background
-    last_frames: int = 0  # the newest entry whose pages are in it
+    read: Callable[[int], Awaitable[bytes]]  # returns the chunk at an offset
+    close: Callable[[], None]  # deletes the file in the background
+    last_frames: int = 0  # the newest entry whose pages are in the copy
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """Yield the bytes in order, ``CHUNK_BYTES`` at a time.
+        """Yield the contents of the copy in order, one chunk at a time.
 
-        Raises DiskFailed, or CorruptFile in place of the last chunk if the copy was damaged.
+        Raises DiskFailed. If the copy is damaged, raises CorruptFile instead of yielding the last
+        chunk.
         """
         offset, digest = 0, sha256()
         while offset < self.size_bytes:
@@ -240,30 +261,30 @@ class DatabaseCopy:
 
 
 class LeadershipListener(Protocol):
-    """Told on the event loop when this member may start or must stop leader-only work."""
+    """Receives notifications on the event loop when leader-only work may start or must stop."""
 
     def leadership_started(self, term: int) -> None:
-        """The no-op of this member's own term is committed and applied."""
+        """Start leader-only work: this member leads, and has applied the no-op of its term."""
 
     def leadership_stopped(self) -> None:
-        """This member no longer leads, or can no longer be sure."""
+        """Stop leader-only work: this member has lost its leadership, or may have."""
 
 
 class Calls(Protocol):
-    """The calls between members: those that are served here, and those that a leader serves."""
+    """Registers and serves peer calls on this member, and sends calls to the leader."""
 
     def register(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Serve ``method``."""
+        """Register ``handler`` for the peer call named ``method``."""
 
     def serve(self, method: str, payload: bytes) -> CallAnswer:
-        """Serve a call that another member sent; the transport awaits what is returned."""
+        """Serve a call from another member. The transport awaits the returned value."""
 
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """See ``ReplicaPort.call_leader``."""
+        """Run a peer call on the leader; see ``ReplicaPort.call_leader``."""
 
 
 class ReplicaPort(Protocol):
-    """What kv, lease, watch, cluster and api use of a running replica. Event loop only."""
+    """The interface through which services use a running replica. Event loop only."""
 
     @property
     def member_id(self) -> int:
@@ -279,11 +300,11 @@ class ReplicaPort(Protocol):
 
     @property
     def leader_id(self) -> int:
-        """The leader known to this member, 0 if none."""
+        """The id of the leader, or 0 if this member knows of none."""
 
     @property
     def election_timeout_s(self) -> float:
-        """After how long without a leader members campaign; it grows with their distance."""
+        """How long a member waits without a leader before it campaigns. It grows with the RTT."""
 
     @property
     def is_leader(self) -> bool:
@@ -295,79 +316,85 @@ class ReplicaPort(Protocol):
 
     @property
     def applied_index(self) -> int:
-        """The last log index whose effect is visible to readers here."""
+        """The last log index whose effect is visible to local readers."""
 
     @property
     def db_size_bytes(self) -> int:
-        """The primary database's size here in bytes, free pages included; 0 until it is open."""
+        """The local size of the primary database, including free pages; 0 until it is open."""
 
     def status(self) -> Status:
-        """Return the current status."""
+        """Return this member's current Raft state and database size."""
 
     def peer_protocol(self) -> int:
-        """Return the highest version of the peer protocol that all members speak."""
+        """Return the highest version of the peer protocol that all members support."""
 
     def members(self) -> list[Member]:
         """Return the applied member list, ordered by id."""
 
     def members_before(self, version: int) -> list[Member]:
-        """Return who does not speak this version of the peer protocol, as last heard."""
+        """Return the other members that are not known to support this peer protocol version."""
 
     def write(self, command: Any) -> Awaitable[Any]:
-        """Execute ``command`` on the leader and answer after Raft committed what it rests on.
+        """Execute ``command`` on the leader; resolve to its result once that is committed.
 
-        From a follower the command is forwarded, and the answer waits until the entry is applied
-        here too. Raises ``RequestRefused`` (no effect) or ``OutcomeUnknown``. Never retried.
+        A follower forwards the command, and also waits until it has applied the entry itself.
+        Raises ``RequestRefused`` if the command had no effect, or ``OutcomeUnknown``. A command
+        that may have taken effect is never retried.
         """
 
     def barrier(self) -> Awaitable[None]:
-        """Return when all writes acknowledged before this call are visible to readers here.
+        """Wait until all writes acknowledged before this call are visible to local readers.
 
-        Source: Raft dissertation section 6.4 (ReadIndex). Raises NoLeader, LeaderChanged or
-        RequestTimeout.
+        This is ReadIndex, from section 6.4 of the Raft dissertation. Raises NoLeader, LeaderChanged
+        or RequestTimeout.
         """
 
     async def read(self, query: Callable[[Session], T]) -> T:
-        """Run ``query`` in one read transaction on a reader thread; may see speculation.
+        """Run ``query`` on the primary database, in one read transaction on a reader thread.
 
-        ``query`` may run more than once (after an interruption), so it must have no effects.
+        On a leader, the query may see uncommitted writes. It is retried after an interruption, so
+        it must have no side effects.
         """
 
     def read_now(self, query: Callable[[Session], T]) -> T:
-        """Like ``read`` but on the event loop: only for queries known to touch few rows."""
+        """Like ``read``, but on the event loop. Use it only for queries that touch few rows."""
 
     async def read_gated(self, query: Callable[[Session], T]) -> T:
-        """Like ``read``, but return only once everything ``query`` saw is committed."""
+        """Like ``read``, but return only when all data that ``query`` saw is committed."""
 
     async def require_space(self, size_bytes: int) -> None:
-        """On the leader: raise StatementError unless a database of this size fits everywhere."""
+        """On the leader, raise StatementError unless every voter has space for such a database."""
 
     async def copy_primary(self) -> DatabaseCopy:
-        """Copy the database as it is at one applied index. See ``export.Exporter.copy``."""
+        """Return a copy of the primary database at one applied index.
+
+        See ``DatabaseExporter.copy`` for the errors.
+        """
 
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Run a registered call on the leader, here or over the peer connection.
+        """Run a registered peer call on the leader, locally or over the network.
 
-        A leader is waited for as long as by any request, and ``timeout_s`` at most. After a refusal
-        that may be stale (``RequestRefused.MAY_BE_STALE``) the call runs again behind a barrier.
+        Without a leader, the call waits for one for the request timeout, but at most ``timeout_s``.
+        After a refusal that may be stale (``RequestRefused.MAY_BE_STALE``), the call is retried
+        once after a read barrier.
         """
 
     async def call_member(
         self, member_id: int, method: str, payload: bytes, timeout_s: float
     ) -> bytes:
-        """Run a registered call on a member, be it this one.
+        """Run a registered peer call on the given member, which may be this one.
 
-        Raises PeerUnreachable, OutcomeUnknown, or what the handler raised.
+        Raises PeerUnreachable, OutcomeUnknown, or the handler's error.
         """
 
     def register_call(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Serve ``method`` for ``call_leader`` of other members; handlers check leadership."""
+        """Register ``handler`` for the peer call ``method``. The handler must check leadership."""
 
     def add_leadership_listener(self, listener: LeadershipListener) -> None:
-        """Subscribe; told at once if this member already leads."""
+        """Add a leadership listener. It is notified immediately if this member already leads."""
 
     async def wait_applied(self, index: int) -> None:
-        """Return when ``applied_index >= index``."""
+        """Wait until this member has applied the entry at ``index``."""
 
     async def add_member(
         self,
@@ -378,21 +405,21 @@ class ReplicaPort(Protocol):
         token_id: str = "",
         is_witness: bool = False,
     ) -> Member:
-        """Add a member through the leader; the answer waits until the change is applied here.
+        """Add a member through the leader, and wait until the change is applied locally.
 
-        It begins as a learner, so that the quorum never counts who is not there. One that is to
-        vote, or gives its name, is made a voter by the leader; a learner without a name stays one.
+        Every member starts as a learner, so that the quorum never depends on a member that is not
+        running yet. The leader later promotes it, unless it was added as a learner without a name.
         Raises PeerUrlExists, TooManyLearners, UnhealthyCluster or OutcomeUnknown.
         """
 
     async def remove_member(self, member_id: int) -> None:
-        """Remove a member, unless the voters that are left could not go on.
+        """Remove a member, unless the remaining voters would lack a quorum.
 
         Raises MemberNotFound, MemberNotEnoughStarted, UnhealthyCluster or OutcomeUnknown.
         """
 
     async def promote_member(self, member_id: int) -> None:
-        """Turn a learner that has caught up into a voter, unless the voters could not go on then.
+        """Promote a learner that has caught up, unless the resulting voters would lack a quorum.
 
         Raises MemberNotFound, MemberNotLearner, LearnerNotReady, MemberNotEnoughStarted,
         UnhealthyCluster or OutcomeUnknown.
@@ -409,4 +436,4 @@ class ReplicaPort(Protocol):
         """Replace the given fields of a member record."""
 
     async def transfer_leadership(self, target_id: int) -> None:
-        """Hand leadership to ``target_id`` (0: the most caught-up voter)."""
+        """Transfer leadership to ``target_id``, or to the most up-to-date voter if that is 0."""

@@ -15,23 +15,25 @@ def _by_member() -> defaultdict[int, Histogram]:
 
 @dataclass(slots=True)
 class ReplicaCounters:
-    """Totals since start. Event loop only."""
+    """The replica's totals since the process started. Event loop only."""
 
-    ticks_late: int = 0  # of a leader: its heartbeats left late by an interval or more
+    ticks_late: int = 0  # ticks on which a leader's heartbeats were an interval or more late
     slow_applies: int = 0
-    apply_s: Histogram = field(default_factory=Histogram)  # of runs of committed entries
-    checkpoint_s: Histogram = field(default_factory=Histogram)  # of one database into its file
+    apply_s: Histogram = field(default_factory=Histogram)  # per run of committed entries
+    checkpoint_s: Histogram = field(default_factory=Histogram)  # per database
     promotions: int = 0
-    snapshots_sending: Counter[int] = field(default_factory=Counter)  # by receiver, as the next
+    # This and the next three fields are keyed by the receiving member.
+    snapshots_sending: Counter[int] = field(default_factory=Counter)
     snapshots_sent: Counter[int] = field(default_factory=Counter)
     snapshots_not_sent: Counter[int] = field(default_factory=Counter)
     snapshot_send_s: defaultdict[int, Histogram] = field(default_factory=_by_member)
-    snapshots_received: Counter[int] = field(default_factory=Counter)  # by sender, as the next
+    # This and the next field are keyed by the sending member.
+    snapshots_received: Counter[int] = field(default_factory=Counter)
     snapshot_receive_s: defaultdict[int, Histogram] = field(default_factory=_by_member)
-    snapshot_fsync_s: Histogram = field(default_factory=Histogram)  # of a received file
-    snapshot_save_s: Histogram = field(default_factory=Histogram)  # of receptions
-    installing: bool = False  # a received snapshot
-    pages_checked: int = 0  # of database files, in the background
-    checked_wall_s: float = 0.0  # when all pages had been checked; 0: not yet
-    damaged_pages: int = 0  # of database files, however they were found
-    healed_databases: int = 0  # whose file another member's has replaced
+    snapshot_fsync_s: Histogram = field(default_factory=Histogram)  # per received file
+    snapshot_save_s: Histogram = field(default_factory=Histogram)  # per received snapshot
+    installing: bool = False
+    pages_checked: int = 0  # by the background scrubber
+    checked_wall_s: float = 0.0  # when the last full scrub ended; 0 if none has
+    damaged_pages: int = 0  # found by any read or by the scrubber
+    healed_databases: int = 0  # files replaced by another member's copy

@@ -1,8 +1,8 @@
-"""The databases of one replica: their files, how they are created, opened and replaced.
+"""The set of databases on one replica: creating, opening, replacing and deleting their files.
 
-A database's file lives in the directory of the current generation; a received snapshot brings a
-new generation and the manifest's replacement switches to it (rule 6). Beside each file
-stands its base: the index up to which the file itself, without the log, holds everything.
+Database files live in the directory of the current generation. A received snapshot creates a new
+generation, and replacing the manifest switches to it (invariant "atomic snapshot"). Each database
+also has a base file, which records the log index up to which the database file is complete.
 """
 
 from __future__ import annotations
@@ -48,18 +48,19 @@ from dqlite_py.vfs.sums import ImageSums, PageSums, page_sum
 T = TypeVar("T")
 
 # In the data directory; what a crash leaves there goes at the next start.
-_KEPT_MAX = 3  # files there
-_NEXT = "-next"  # behind the name of a file that is about to replace another
-_SMALL_CACHES = {"writer_cache_kib": 2048, "reader_cache_kib": 512}  # there may be hundreds
-_PART_ROOM_BYTES = 4 << 20  # of free disk space, from which on overflow files take pages again
+_KEPT_MAX = 3  # kept for inspection in the directory of damaged files
+_NEXT = "-next"  # marks a file that is about to replace another
+# There may be hundreds of databases.
+_SMALL_CACHES = {"writer_cache_kib": 2048, "reader_cache_kib": 512}
+_PART_ROOM_BYTES = 4 << 20  # free space needed to write overflow files again
 
 
 @dataclass(frozen=True, slots=True)
 class DatabaseSeams:
-    """What databases need of the world."""
+    """The disks, threads and callbacks that a ``DatabaseSet`` needs to open databases."""
 
-    disk: Disk  # base files and copies of images
-    file_disk: Disk  # where SQLite's own files live; differs from ``disk`` only in simulations
+    disk: Disk  # holds base files and copies of database files
+    file_disk: Disk  # holds SQLite's files; differs from ``disk`` only in simulations
     workers: Workers
     clock: Clock
     machine_for: Callable[[DatabaseRecord], Machine]
@@ -68,7 +69,7 @@ class DatabaseSeams:
 
 
 class DatabaseSet:
-    """All hosted databases of one replica, by creation index. Event loop only."""
+    """All databases that one replica hosts, and the operations on their files. Event loop only."""
 
     def __init__(
         self,
@@ -78,33 +79,34 @@ class DatabaseSet:
         limits: ReplicaLimits,
         reserve: Reserve,
     ) -> None:
-        """``files`` is the worker on which small durable file operations run."""
-        self._overflow_disk = seams.disk  # the reserve is not for temporary files
+        """``files`` is the worker thread for small durable file operations."""
+        self._overflow_disk = seams.disk  # temporary files must not use the reserve
         self._seams = replace(
             seams,
             disk=reserve.disk,
             file_disk=reserve.disk if seams.file_disk is seams.disk else seams.file_disk,
             open_main_file=opener_with_reserve(seams.open_main_file, reserve.release),
         )
-        # Bases whose recording lacked space; for the threads that checkpoint.
+        # Bases that are not yet written for lack of space. Used by the checkpoint threads.
         self._unconfirmed: WeakKeyDictionary[HostedDatabase, BaseIndex] = WeakKeyDictionary()
         self._paths = paths
         self._files = files
         self._limits = limits
         self.generation = 0
-        self.waiting_for_space = 0  # operations on files; the applier may be behind one
-        self.heals: Callable[[CorruptFile], bool] = lambda _: False  # see ``Healer.found``
-        self.primary: HostedDatabase | None = None  # once it is open for SQL
+        self.waiting_for_space = 0  # the applier may be blocked by one of them
+        # See ``FileRepairer.try_repair``.
+        self.heals: Callable[[CorruptFile], bool] = lambda _: False
+        self.primary: HostedDatabase | None = None  # set once it is open for SQL
         self.primary_open = asyncio.Event()
         self.room = asyncio.Event()  # set while the virtual WALs are below the hard limit
         self.room.set()
-        # Also set beyond that limit, while etcd's writes have not used up their headroom.
+        # Stays set beyond the hard limit until etcd's writes have used up their headroom.
         self.primary_room = asyncio.Event()
         self.primary_room.set()
         self.hosted: list[HostedDatabase] = []
-        self._filled: dict[int, HostedDatabase] = {}  # whose virtual WAL may hold something
+        self._filled: dict[int, HostedDatabase] = {}  # by creation index
         self._leaving: list[HostedDatabase] = []  # dropped, but not closed yet
-        self._emptied: list[tuple[int, DatabaseRecord]] = []  # by the index of the drop
+        self._emptied: list[tuple[int, DatabaseRecord]] = []  # each with the index of its drop
 
     def named(self, name: str) -> HostedDatabase | None:
         """Return the database called ``name``, or None."""
@@ -114,14 +116,14 @@ class DatabaseSet:
         return None
 
     def created_at(self, index: int) -> HostedDatabase | None:
-        """Return the database that the entry at ``index`` created, None if it is no more."""
-        for hosted in self.hosted:  # the primary is the first, and nearly always the one
+        """Return the database that the entry at ``index`` created, or None if it was dropped."""
+        for hosted in self.hosted:  # the primary database comes first and usually matches
             if hosted.record.creation_index == index:
                 return hosted
         return None
 
     def with_file(self, path: str) -> HostedDatabase | None:
-        """Return the database whose file this is, or should be."""
+        """Return the database whose file is, or should be, at ``path``; None if there is none."""
         for hosted in self.present:
             if path in (hosted.db.path, self.file_path(self.generation, hosted.record)):
                 return hosted
@@ -133,7 +135,7 @@ class DatabaseSet:
 
     @property
     def damaged_directory(self) -> str:
-        """Return the directory of damaged files that have been replaced."""
+        """The directory in which damaged files are kept after they have been replaced."""
         return f"{self._paths.path}/{DAMAGED_DIRECTORY}"
 
     def file_path(self, generation: int, record: DatabaseRecord) -> str:
@@ -145,7 +147,7 @@ class DatabaseSet:
         return self._paths.base_path(generation, record.file_name)
 
     def sums_file(self, generation: int, record: DatabaseRecord) -> SumsFile:
-        """Return the file of checksums of a database's pages."""
+        """Return the file that stores the checksums of a database's pages."""
         path = self._paths.sums_path(generation, record.file_name)
         return SumsFile(self._seams.disk, path)
 
@@ -161,7 +163,7 @@ class DatabaseSet:
     async def room_for_parts(self) -> None:
         """Wait while the disk is full and the virtual WALs hold twice their hard limit.
 
-        Pages that find no space in an overflow file stay in memory; this bounds them.
+        Pages that do not fit in an overflow file stay in memory, so this wait limits memory use.
         """
 
         def require_space() -> None:
@@ -176,27 +178,27 @@ class DatabaseSet:
         return UndoFile(self._seams.disk, path, record.page_size)
 
     def _forget_sums(self, record: DatabaseRecord) -> None:
-        """They are of a file that is no longer there; durable."""
+        """Durably delete the checksums of a database file that has been replaced."""
         self.sums_file(self.generation, record).remove()
         self._seams.disk.sync_dir(self.directory(self.generation))
 
     async def open_existing(
         self, record: DatabaseRecord, *, has_company: bool = False
     ) -> HostedDatabase:
-        """Host a database whose file exists, in the replaying state.
+        """Open an existing database file for replay, and add the database to the set.
 
-        Raises CorruptFile when the file or its base is missing, or the file is no database. If the
-        member ``has_company``, which has such a file too, the database is hosted without one: no
-        SQL runs in it until that is here.
+        Raises CorruptFile if the file or its base file is missing, or if the file is not a
+        database. If the cluster ``has_other_servers``, a missing or invalid database file is not an
+        error: the database is hosted on a placeholder, and runs no SQL until the file is repaired.
         """
         path = self.file_path(self.generation, record)
         base_path = self.base_path(self.generation, record)
         disk = self._seams.file_disk
 
         def job() -> tuple[BaseIndex | None, bool]:
-            if disk.exists(path + _NEXT):  # a crash came while it took the old one's place
+            if disk.exists(path + _NEXT):  # a crash interrupted the replacement of the file
                 if disk.exists(path):
-                    disk.unlink(path + _NEXT)  # else it would be taken for a file that is lost
+                    disk.unlink(path + _NEXT)  # or a later start could mistake it for a lost file
                 else:
                     own = base_index.load(self._seams.disk, base_path + _NEXT)
                     self._undo_file(record).remove()
@@ -225,7 +227,7 @@ class DatabaseSet:
         return hosted
 
     async def take_received(self, hosted: HostedDatabase, start: int) -> None:
-        """Find parts that came with the snapshot behind which the log begins, at ``start``."""
+        """Load the transaction parts, if any, that came with the snapshot at index ``start``."""
         record = parts_record(hosted.record)
         path = self.file_path(self.generation, record)
         base_path = self.base_path(self.generation, record)
@@ -235,7 +237,7 @@ class DatabaseSet:
             if base is not None and base.index == start:
                 sums = self.sums_file(self.generation, record).load(base)
                 return ReceivedParts(self._seams.file_disk, path, record.page_size, sums)
-            self._remove_files([record])  # the log has moved on since
+            self._remove_files([record])  # the log has been trimmed since that snapshot
             return None
 
         hosted.received = await self._when_space_allows(job)
@@ -243,24 +245,24 @@ class DatabaseSet:
             hosted.unfinished = hosted.received.indexes
 
     async def create(self, index: int, entry: CreateEntry) -> HostedDatabase:
-        """Create the database that the entry at ``index`` describes, or reopen it in replay.
+        """Create the database that the entry at ``index`` describes, or reopen it during replay.
 
-        Ordering: file, fdatasync, directory, then the base that makes it valid. In replay a damaged
-        file does not matter if the database is dropped later on, and only behind the log is it
-        known who else has one.
+        The file and its directory are synced before the base file that makes it valid is written. A
+        damaged file is tolerated during replay: a later entry may drop the database, and the member
+        list that says whether a repair is possible is known only at the end of the log.
         """
         record = DatabaseRecord(entry.name, index, entry.page_size, entry.quota_bytes)
         path = self.file_path(self.generation, record)
         base_path = self.base_path(self.generation, record)
         directory = self.directory(self.generation)
-        has_begun = False  # then a base that is there may not be durable
+        has_begun = False  # after a failed attempt, an existing base file may not be durable
 
         def job() -> None:
             nonlocal has_begun
             base = base_index.load(self._seams.disk, base_path)
             if base is not None and base.index >= index and not has_begun:
                 return
-            if base is not None:  # no crash may find it beside a file that is being written
+            if base is not None:  # a crash must not leave a base next to an incomplete file
                 self._seams.disk.unlink(base_path)
             if has_begun:
                 self._seams.disk.sync_dir(directory)
@@ -293,7 +295,7 @@ class DatabaseSet:
             if not path:
                 put_back(seams.file_disk, own_path, record.page_size, undo.images(base.index), sums)
                 if sums_file.is_durable and sums.sums == stored:
-                    sums.unsaved.clear()  # so a start on a full disk keeps the checksums
+                    sums.unsaved.clear()  # so that a start on a full disk keeps the checksums
                 self._store_sums(record, base, sums, sums_file)
             return sums
 
@@ -327,7 +329,11 @@ class DatabaseSet:
         )
 
     def _temporary_files(self, record: DatabaseRecord) -> TemporaryFiles:
-        """No floor applies to the journals of etcd's database: deleting keys must not fail."""
+        """Return a database's temporary files.
+
+        The primary database's journals have no free-space floor, because deleting keys must not
+        fail.
+        """
         disk, directory = self._overflow_disk, f"{self._paths.path}/{TEMPORARY_DIRECTORY}"
         journals = (
             None if record.name == PRIMARY else partial(require_journal_room, disk, directory)
@@ -337,15 +343,15 @@ class DatabaseSet:
     def _store_sums(
         self, record: DatabaseRecord, base: BaseIndex, sums: PageSums, sums_file: SumsFile
     ) -> None:
-        """Make durable what the pages sum up to that were put back.
+        """Durably store the checksums of the pages that were restored from the undo file.
 
-        Else those on the disk are of newer pages once the undo file is written anew.
+        Otherwise the stored checksums would describe newer pages once the undo file is rewritten.
         """
         if sums.unsaved:
             try:
                 sums_file.store(base, sums.sums, sums.unsaved)
                 sums.unsaved.clear()
-            except DiskFailed:  # a full one keeps no server from starting
+            except DiskFailed:  # a full disk must not prevent the server from starting
                 self._forget_sums(record)
 
     async def exchange(
@@ -356,20 +362,21 @@ class DatabaseSet:
         sums: array[int],
         stamp: str,
     ) -> HostedDatabase:
-        """Put the file at ``received`` in the place of a damaged one; host that, replaying.
+        """Replace a damaged database file by the one at ``received``, and open that for replay.
 
-        Ordering: its base beside the damaged one's; that file goes; sums, base and file take the
-        places. So whichever file a crash leaves there has its own base, and the log has what it
-        lacks. The damaged one is kept under ``stamp``, and a few before it.
+        The new base is first written next to the old one. Then the damaged file is moved away, and
+        the new checksums, base and file are moved into place. Whichever file a crash leaves
+        therefore has its own base, and the log has the rest. The damaged file is kept under a name
+        that starts with ``timestamp``, along with the most recent earlier ones.
         """
         record = hosted.record
-        if base.last_frames == hosted.last_frames:  # else the log has what is newer
+        if base.last_frames == hosted.last_frames:  # otherwise the replay provides newer metadata
             base = replace(base, note=hosted.last_note)
         steps = self._exchange_steps(record, received, base, sums, stamp)
         await self._when_space_allows(partial(_resume, steps))
         fresh = await self._host(record, base)
         fresh.received = hosted.received
-        # Parts from before the log count only for a transaction that had not ended by then.
+        # Parts from a snapshot matter only if their transaction was still incomplete.
         begun = [] if fresh.received is None else fresh.received.indexes
         fresh.unfinished = begun if begun and begun[0] >= hosted.damage.kept_from else None
         self.hosted[self.hosted.index(hosted)] = fresh
@@ -378,7 +385,7 @@ class DatabaseSet:
     def _exchange_steps(
         self, record: DatabaseRecord, received: str, base: BaseIndex, sums: array[int], stamp: str
     ) -> deque[Callable[[], None]]:
-        """Return the disk operations of ``exchange``, in steps that may each be repeated."""
+        """Return the disk operations of ``replace_damaged_file`` as steps that can be retried."""
         seams = self._seams
         path = self.file_path(self.generation, record)
         base_path = self.base_path(self.generation, record)
@@ -399,7 +406,7 @@ class DatabaseSet:
                 disk.rename(path, f"{folder}/{stamp}-{record.file_name}.sqlite")
             disk.sync_dir(folder)
             disk.sync_dir(directory)
-            self._undo_file(record).remove()  # it is of the file that has gone
+            self._undo_file(record).remove()  # it belongs to the damaged file
             sums_file.store(base, sums, ())
             base_index.store(seams.disk, base_path, base)
             disk.rename(path + _NEXT, path)
@@ -411,10 +418,11 @@ class DatabaseSet:
         return deque([make_way, swap, tidy])
 
     async def store_base(self, hosted: HostedDatabase, base: BaseIndex) -> None:
-        """Record durably that the file holds everything up to ``base`` (rule 3).
+        """Durably record that the database file is complete up to ``base``. Raises DiskFull.
 
-        On the thread that checkpoints: whoever waits may give up, and the next checkpoint saves
-        pages for the base that is in the file by then. Raises DiskFull.
+        This runs on the checkpoint thread, because the caller may be cancelled, and the next
+        checkpoint must save undo pages for the base that is on disk by then. See invariant "durable
+        base".
         """
 
         def job() -> None:
@@ -425,10 +433,11 @@ class DatabaseSet:
         hosted.saved(base)
 
     def confirm_base(self, hosted: HostedDatabase) -> None:
-        """(checkpoint thread) Record the base that ``store_base`` was given, unless that is done.
+        """(checkpoint thread) Write the base given to ``store_base``, unless it is already written.
 
-        After a failure either base may be the durable one. No checkpoint may write before that is
-        decided, because its undo file counts for one base only. Raises DiskFull.
+        After a failed write, either the old or the new base may be durable. No checkpoint may write
+        pages until that is settled, because an undo file is valid for only one base. Raises
+        DiskFull.
         """
         base = self._unconfirmed.get(hosted)
         if base is not None:
@@ -437,35 +446,35 @@ class DatabaseSet:
             hosted.recorded = base.index
             hosted.undo.clear()
 
-    # --- the end of one database ------------------------------------------------------------
+    # --- dropping a database ----------------------------------------------------------------------
     def leave(self, hosted: HostedDatabase) -> None:
-        """A database is dropped: nobody finds it any more, but a snapshot may still copy it."""
+        """Hide a dropped database from lookups. A snapshot may still copy its file."""
         self.hosted.remove(hosted)
         self._leaving.append(hosted)
 
     @property
     def present(self) -> list[HostedDatabase]:
-        """All whose files are in use, dropped ones among them until they have been closed."""
+        """All databases whose files are open, including dropped ones that are not closed yet."""
         return [*self.hosted, *self._leaving]
 
     def as_of(self, catalog: Catalog) -> list[HostedDatabase]:
-        """Return the databases of a catalogue, even if one has been dropped since.
+        """Return the databases that ``catalog`` lists, including any that were dropped since.
 
-        The catalogue is one at whose index, or behind it, the checkpointer's lock was taken.
+        The caller must have held the checkpointer's lock since that catalog was current.
         """
         wanted = {record.creation_index for record in catalog.databases}
         return [hosted for hosted in self.present if hosted.record.creation_index in wanted]
 
     async def discard(self, hosted: HostedDatabase, index: int) -> None:
-        """Close a database that left, and give its room on the disk back.
+        """Close the database that was dropped at ``index``, and free its disk space.
 
-        Its files stay, nearly empty, for the log may begin before ``index``, where it was dropped.
-        The base says that they hold everything up to there, so a replay puts nothing into them.
-        The caller holds the checkpointer's lock; a commit index covering ``index`` is durable.
-        Raises DiskFull, and may be repeated then.
+        The files remain, nearly empty, because the log may still start before ``index``. Their base
+        is set to ``index``, so a replay writes nothing into them. The caller holds the
+        checkpointer's lock and has made a commit index that covers ``index`` durable. Raises
+        DiskFull, after which the call may be retried.
         """
         if hosted not in self._leaving:
-            return  # a snapshot has replaced everything meanwhile
+            return  # a snapshot has replaced all databases meanwhile
         await self.store_base(hosted, BaseIndex(index, hosted.last_frames))
         await hosted.close()
         self._leaving.remove(hosted)
@@ -476,10 +485,10 @@ class DatabaseSet:
         self._emptied.append((index, record))
 
     async def remove_emptied(self, start: int) -> None:
-        """Delete the files of what was dropped up to ``start``, where the log begins now.
+        """Delete the files that are obsolete now that the log is trimmed up to ``start``.
 
-        And parts of transactions that came with a snapshot: it begins no later than one that lacks
-        its end, or that a file lacks.
+        These are the files of databases dropped up to ``start``, and the transaction parts that
+        came with a snapshot. The log is never trimmed while such parts are still needed.
         """
         gone = [record for index, record in self._emptied if index <= start]
         for hosted in self.hosted:
@@ -491,7 +500,7 @@ class DatabaseSet:
             await self._when_space_allows(lambda: self._remove_files(gone))
 
     def _remove_files(self, gone: list[DatabaseRecord]) -> None:
-        """Delete all files of these; after a power cut any may be there without the others."""
+        """Delete all files of these databases. A power failure may leave any subset of them."""
         for record in gone:
             self.sums_file(self.generation, record).remove()
             for disk, path in (
@@ -503,7 +512,7 @@ class DatabaseSet:
                     disk.unlink(path)
 
     async def close(self) -> None:
-        """Close every database; nothing is written."""
+        """Close every database without writing anything."""
         hosted, self.hosted = [*self.hosted, *self._leaving], []
         self._leaving, self._emptied = [], []
         self._filled.clear()
@@ -511,7 +520,7 @@ class DatabaseSet:
             await one.close()
 
     async def remove_generation(self, generation: int) -> None:
-        """Delete the files of a generation that is no longer in force."""
+        """Delete the files of a generation that has been superseded."""
         directory = self.directory(generation)
 
         def job() -> None:
@@ -523,7 +532,7 @@ class DatabaseSet:
 
     @property
     def wal_bytes(self) -> int:
-        """Memory held by all virtual WALs together."""
+        """The memory that all virtual WALs use together."""
         total = 0
         for number, hosted in list(self._filled.items()):
             held = hosted.db.wal_bytes
@@ -541,7 +550,7 @@ def _resume(steps: deque[Callable[[], None]]) -> None:
 
 
 def check_base(datadir: DataDir, name: str, base: int, commit: int) -> None:
-    """Refuse a database file that holds more than the log says is committed."""
+    """Raise CorruptFile if a database's base lies beyond the durable commit index."""
     if commit < base:
         raise CorruptFile(
             path=datadir.raft_path,
@@ -551,10 +560,7 @@ def check_base(datadir: DataDir, name: str, base: int, commit: int) -> None:
 
 
 def cut_file(disk: Disk, path: str, length: int) -> None:
-    """Leave only the first bytes of a file; after a crash it may have its old length.
-
-    One that was lost, and that nobody needs any more, is not there.
-    """
+    """Truncate a file, without syncing it. A missing file is ignored."""
     if not disk.exists(path):
         return
     with closing(disk.open(path)) as file:
@@ -564,7 +570,7 @@ def cut_file(disk: Disk, path: str, length: int) -> None:
 def put_back(
     disk: Disk, path: str, page_size: int, pages: Iterable[tuple[int, bytes]], sums: PageSums
 ) -> None:
-    """Write pages into a database file that nobody has open, and what they sum up to; durable.
+    """Durably write undo pages into a closed database file, and update their checksums.
 
     Raises DiskFailed.
     """
@@ -584,7 +590,7 @@ def put_back(
 
 
 def write_file(disk: Disk, path: str, data: bytes) -> None:
-    """Create ``path`` anew with ``data``, durable on return; an older file is replaced."""
+    """Write ``data`` to a new file at ``path``, replacing any old one, and sync it to disk."""
     directory = path.rpartition("/")[0]
     disk.mkdir(directory)
     if disk.exists(path):

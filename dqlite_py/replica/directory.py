@@ -1,7 +1,7 @@
-"""The databases beside the primary, by name: made, dropped, written and read.
+"""The user databases, addressed by name: creating, dropping, writing and reading them.
 
-Making, limiting and dropping are entries of the log. The leader proposes one at a time, and only
-when all that came before is applied, so that no name is given twice.
+A creation, a drop and a quota change are each a log entry. The leader proposes one at a time, after
+the previous one is applied, so that two databases never get the same name.
 """
 
 from __future__ import annotations
@@ -58,11 +58,11 @@ _DROP_UNWRITTEN: Final = "database.drop.unwritten"
 
 
 class Flow(Streamed):
-    """A query whose rows may leave before it has ended.
+    """A query that may send rows to its client before it has finished.
 
-    They may once everything that its snapshot can contain is committed (rule 4). From then on it
-    can not begin anew, so it is interrupted only if writes have no room otherwise, and nothing
-    leaves while they have none.
+    Rows may be sent once everything in the query's snapshot is committed (invariant "respond after
+    commit"). From then on the query cannot be restarted, so it is interrupted only when the virtual
+    WALs are full. For the same reason, it does not start sending while they are full.
     """
 
     def __init__(
@@ -72,45 +72,49 @@ class Flow(Streamed):
         notify: Callable[[Callable[[], None]], None],
         has_room: Callable[[], bool],
     ) -> None:
-        """``notify`` calls something on the event loop; writes ask ``has_room``."""
+        """``notify`` schedules a callback on the event loop from a reader thread."""
         self.notify = notify
         self._has_room = has_room
         self.left = self.ended = False
-        self.newest = 0  # the index of the newest entry that it saw for certain
+        self.newest = 0  # the newest entry that the query certainly saw
         self._hosted = hosted
         self._query = query
         self._stop: Stop | None = None
         self._batch_number = self._rollbacks = 0
 
     def begins(self, stop: Stop | None) -> None:
-        """(reader) See ``Streamed``."""
+        """(reader) Record the database's state before an attempt; see ``Streamed``."""
         if not self.left:
             self._stop, self._rollbacks = stop, self._hosted.rollback_count
-            self.newest = self._hosted.newest_frames  # before the snapshot: it has this, or more
+            self.newest = self._hosted.newest_frames  # the snapshot includes this
 
     def __call__(self, session: Session) -> None:
-        """(reader) Run it; raise ReadOvertaken if it can not begin anew."""
+        """(reader) Run the query. Raises ReadOvertaken on a retry after rows were sent."""
         if self.left:
             if not self.ended:
                 raise ReadOvertaken
-            return  # what came after the snapshot was rolled back, which is nothing to its rows
-        self._batch_number = self._hosted.batch_number  # after the snapshot: it has no later one
-        self.ended = False  # an attempt before may have, and was rolled back
+            return  # only later writes were rolled back, so the rows remain valid
+        self._batch_number = self._hosted.batch_number  # the snapshot has no later batch
+        self.ended = False  # an earlier attempt may have ended before a rollback
         self._query(session, self)
         self.ended = True
 
     @property
     def is_in_the_way(self) -> bool:
-        """(reader) Whether others wait for its thread, or it is to end."""
+        """(reader) Whether the query should release its thread and snapshot.
+
+        That is so if other reads wait for the thread, the query is being stopped, or the WALs are
+        full.
+        """
         stop = self._stop
         ends = stop is not None and (stop.others_wait or stop.wanted or stop.interrupted)
         return ends or not self._has_room()
 
     def may_leave(self) -> bool:
-        """(reader) Tell whether rows may leave; if so, they have."""
+        """(reader) Return whether rows may be sent. After True, the query is never restarted."""
         if not self.left:
-            # In this order: a rollback is announced before what it takes back counts as finished,
-            # and can not end before this query has.
+            # The order of these reads matters. A rollback is flagged before its batches count as
+            # finished, and it cannot complete while this query runs.
             hosted = self._hosted
             finished = self._batch_number <= hosted.finished_number
             rolled_back = hosted.rolling_back or hosted.rollback_count != self._rollbacks
@@ -121,7 +125,7 @@ class Flow(Streamed):
 
 
 class Directory:
-    """The databases beside the primary, by name. Event loop only."""
+    """Manages and accesses all databases except the primary one, by name. Event loop only."""
 
     def __init__(
         self,
@@ -142,12 +146,12 @@ class Directory:
         self._router = router
         self._storage = storage
         self._exporter = exporter
-        # Not the replica's own file thread, on which checkpoints and snapshots depend.
+        # Spools have their own thread, so that they cannot delay checkpoints and snapshots.
         self._spool_files = FileWorker(env.workers.serial("sql-files"), EXPORT_DIRECTORY)
         self._one_at_a_time = asyncio.Lock()
         # Called with the name of a database that is about to be dropped, to end its statements.
         self.interrupt_writes: Callable[[str], None] | None = None
-        self._proposed = (0, 0)  # term and index of the last one
+        self._proposed = (0, 0)  # the term and index of the last catalog change
         router.register("database.create", self._serve_create)
         router.register("database.drop", self._serve_drop)
         router.register(_CREATE_ENFORCING, partial(self._serve_create, foreign_keys=True))
@@ -155,7 +159,7 @@ class Directory:
         router.register("database.quota", self._serve_quota)
 
     def listed(self) -> list[DatabaseStatus]:
-        """Return those that exist here, ordered by name."""
+        """Return the status of each user database on this member, ordered by name."""
         hosted = self._databases.hosted
         found = [one.status() for one in hosted if one.record.name != PRIMARY]
         return sorted(found, key=lambda status: status.name)
@@ -166,12 +170,13 @@ class Directory:
             raise DatabaseNotFound
         return hosted
 
-    # --- making and dropping ----------------------------------------------------------------
+    # --- creating and dropping --------------------------------------------------------------------
     async def create(self, name: str, quota_bytes: int = 0, *, foreign_keys: bool = False) -> None:
-        """Create a database through the leader; return when it exists here too.
+        """Create a database through the leader, and wait until it exists locally.
 
-        With ``foreign_keys`` it enforces them by default, unless the leader is too old for that.
-        Raises InvalidDatabaseName, DatabaseExists, TooManyDatabases or OutcomeUnknown.
+        With ``foreign_keys`` the database enforces foreign keys by default, unless the leader's
+        release does not support that. Raises InvalidDatabaseName, DatabaseExists, TooManyDatabases
+        or OutcomeUnknown.
         """
         if name == PRIMARY or not NAME.fullmatch(name):
             raise InvalidDatabaseName
@@ -180,7 +185,7 @@ class Directory:
             await self._ask("database.create", request)
 
     async def drop(self, name: str) -> None:
-        """Drop a database and all that is in it; return when it is gone here too.
+        """Drop a database through the leader, and wait until the drop is applied locally.
 
         Raises DatabaseNotFound or OutcomeUnknown.
         """
@@ -194,10 +199,10 @@ class Directory:
         await self._ask_if_known(_DROP_UNWRITTEN, name)
 
     async def set_quota(self, name: str, quota_bytes: int) -> None:
-        """Let a database have another size; 0 for no limit. In force when this returns.
+        """Set a database's size quota, or remove it with 0. It is in effect on return.
 
-        One that is larger already stays so, and can not grow. Raises DatabaseNotFound or
-        OutcomeUnknown; to set it again is harmless.
+        A database that already exceeds the quota keeps its data but cannot grow. Raises
+        DatabaseNotFound or OutcomeUnknown; a retry is safe.
         """
         await self._ask("database.quota", [name, quota_bytes])
 
@@ -207,7 +212,7 @@ class Directory:
         await self._wait_applied(msgpack.unpackb(answer))
 
     async def _ask_if_known(self, method: str, request: Any) -> bool:
-        """Send a request as ``_ask`` does; return False if the leader's version lacks it."""
+        """Like ``_call_leader``, but return False if the leader's release lacks the call."""
         try:
             await self._ask(method, request)
         except PeerFailed as error:
@@ -239,7 +244,7 @@ class Directory:
         async with self._one_at_a_time:
             await self._all_applied()
             hosted = self._find(msgpack.unpackb(payload))
-            # Behind its end there must be no entry of it in the log.
+            # No entry of this database may follow its drop in the log.
             open_gate = self._leadership.close_gate(hosted)
             before = self._proposed
             try:
@@ -247,7 +252,7 @@ class Directory:
                 if pipeline is not None:
                     await self._drain(pipeline, hosted.record.name, interrupts=not if_unwritten)
                 if self._leadership.pipeline_of(hosted) is not pipeline:
-                    raise NotLeader  # its file is being replaced, and the gate with it
+                    raise NotLeader  # a repair is replacing the file, and with it the gate
                 if if_unwritten and hosted.newest_frames > hosted.record.creation_index:
                     unchanged: bytes = msgpack.packb(self._env.applied.index)
                     return unchanged
@@ -255,11 +260,11 @@ class Directory:
             finally:
                 if self._proposed == before:
                     open_gate()
-                else:  # whoever asked may have given up waiting
+                else:  # the entry was proposed, and may still be applied after a cancellation
                     self._env.tasks.spawn(self._open_behind(*self._proposed, open_gate))
 
     async def _drain(self, pipeline: Pipeline, name: str, *, interrupts: bool) -> None:
-        """Wait for the batches under way; interrupt them if they take more than a moment."""
+        """Wait for the batches in flight. With ``interrupts``, end them after a grace period."""
         drained = pipeline.drained()
         if interrupts and self.interrupt_writes is not None and not drained.done():
             await asyncio.wait([drained], timeout=_DROP_GRACE_S)
@@ -268,9 +273,10 @@ class Directory:
         await drained
 
     async def _open_behind(self, term: int, index: int, open_gate: Callable[[], None]) -> None:
-        """Open the gate once the entry at ``index`` is applied, or ``term`` is over.
+        """Open the gate once the entry at ``index`` is applied, or ``term`` has ended.
 
-        In a later term nothing is executed before what the log held at its beginning is applied.
+        A later term executes nothing until all earlier entries are applied, so the gate is not
+        needed then.
         """
         while True:
             if self._env.applied.index >= index or self._raw.term != term:
@@ -285,15 +291,15 @@ class Directory:
             return await self._commit(entries.encode_quota(index, quota_bytes))
 
     async def _all_applied(self) -> None:
-        """Return when the names known here are all that have been given. Raises NotLeader."""
+        """Wait until the last proposed catalog change is applied. Raises NotLeader."""
         term, index = self._proposed
         if term and term == self._leadership.term:
-            await self._wait_applied(index)  # the one before may have given up waiting
+            await self._wait_applied(index)  # its caller may have been cancelled
         if not self._leadership.term:
             raise NotLeader
 
     async def _commit(self, data: bytes) -> bytes:
-        """Propose an entry; return its index, packed, once it is applied here."""
+        """Propose an entry, wait until it is applied locally, and return its serialized index."""
         term, storage = self._leadership.term, self._storage
         index = self._driver.propose(term, data) if term else None
         self._driver.kick()
@@ -304,7 +310,7 @@ class Directory:
 
         def applied() -> None:
             if not found.done():
-                # A snapshot may have taken the entry's place: nobody knows whose that was.
+                # If a snapshot has replaced the entry, its term is unknown.
                 is_known = index >= storage.first_index() - 1
                 found.set_result(storage.term(index) if is_known else 0)
 
@@ -320,16 +326,18 @@ class Directory:
 
     # --- writing and reading ----------------------------------------------------------------
     def submit(self, name: str, command: Any, size_bytes: int) -> Awaitable[Any]:
-        """On the leader: execute ``command``; the answer comes once what it rests on is committed.
+        """On the leader, queue a write. The awaitable yields its result once that is committed.
 
-        Raises NotLeader, DatabaseNotFound or TooManyRequests; the answer OutcomeUnknown as well.
+        Raises NotLeader, DatabaseNotFound or TooManyRequests. The awaitable can also raise
+        OutcomeUnknown.
         """
         return self._pipeline(name).submit(command, size_bytes)
 
     async def hold(self, name: str, limit_s: float) -> Transaction:
-        """On the leader: begin a transaction on which others wait for ``limit_s`` at most.
+        """On the leader, begin an interactive transaction, which holds the write lock.
 
-        Raises NotLeader, LeaderChanged, DatabaseNotFound or RequestTimeout.
+        Once its client has been idle for ``limit_s`` in total, a waiting writer ends it. Raises
+        NotLeader, LeaderChanged, DatabaseNotFound or RequestTimeout.
         """
         return await self._pipeline(name).turns.hold(limit_s)
 
@@ -341,24 +349,25 @@ class Directory:
         return pipeline
 
     async def read(self, name: str, query: Callable[[Session], T]) -> tuple[T, int]:
-        """Run ``query`` in a read transaction here; return once everything it saw is committed.
+        """Run ``query`` in a local read transaction, and wait until all that it saw is committed.
 
-        The number is that of the newest entry that it saw for certain; it may have seen more.
-        ``query`` may run more than once. Raises DatabaseNotFound.
+        Returns the result and the index of the newest entry that the query certainly saw; it may
+        have seen later ones. ``query`` may run more than once. Raises DatabaseNotFound.
         """
-        await self._databases.primary_open.wait()  # before it is, nothing has been replayed
+        await self._databases.primary_open.wait()  # the replay has not finished before that
         while True:
             hosted = self._find(name)
             try:
                 with self._env.tasks.stopping():
                     return await hosted.read_versioned(query)
-            except ReadInterrupted:  # a snapshot is replacing the databases, or it was dropped
+            except ReadInterrupted:  # the database was dropped, or a snapshot is replacing it
                 await asyncio.sleep(_RETRY_S)
 
     async def stream(self, name: str, query: Callable[[Session, Flow], None]) -> int:
-        """Like ``read``, for a query whose rows leave as soon as its ``Flow`` lets them.
+        """Like ``read``, for a query that sends rows as soon as its ``StreamingQuery`` allows.
 
-        Returns the number alone. Raises ReadOvertaken as well if it was interrupted after that.
+        Returns only the index. Also raises ReadOvertaken if the query is interrupted after it has
+        sent rows.
         """
         await self._databases.primary_open.wait()
         while True:
@@ -373,37 +382,44 @@ class Directory:
                 await asyncio.sleep(_RETRY_S)
 
     def _has_room(self, hosted: HostedDatabase) -> bool:
-        """(any thread) Tell whether no checkpoint interrupts readers for the room of writes."""
+        """(any thread) Return whether the WALs are below the limit that interrupts all readers."""
         held_bytes = hosted.db.wal_bytes
         return self._databases.room.is_set() and held_bytes < self._env.limits.checkpoint_hard_bytes
 
     def read_now(self, name: str, query: Callable[[Session], T]) -> tuple[T, int] | None:
-        """See ``HostedDatabase.read_now``; None also if there is no such database."""
+        """Run a short query on the event loop; see ``HostedDatabase.read_inline``.
+
+        Also returns None if the database does not exist.
+        """
         hosted = None if name == PRIMARY else self._databases.named(name)
         if hosted is None:
             return None
         try:
             return hosted.read_now(query)
-        except Fatal as error:  # see ``OwnedTasks.stopping``, which costs as much as a short read
+        except Fatal as error:  # ``stop_on_fatal`` would cost as much as the read itself
             self._env.tasks.fail(error)
             raise
 
     def newest(self, name: str) -> int:
-        """Return the number that ``read`` would tell now; -1 if there is no such database."""
+        """Return the index of a database's newest visible write; -1 if it does not exist."""
         hosted = self._databases.named(name)
         return -1 if hosted is None else hosted.newest_frames
 
     def machine(self, name: str) -> Machine:
-        """Return what is told of a database's entries here. Raises DatabaseNotFound."""
+        """Return the state machine of a database. Raises DatabaseNotFound."""
         return self._find(name).machine
 
     def size_bytes(self, name: str) -> int:
-        """Return the size of a database; 0 if there is no such one."""
+        """Return the size of a database, or 0 if it does not exist."""
         hosted = self._databases.named(name)
         return 0 if hosted is None else hosted.db.size_bytes
 
     def read_directly(self, name: str, query: Callable[[Session], T | None]) -> T | None:
-        """(any thread) See ``HostedDatabase.read_directly``; None also if there is no such one."""
+        """(any thread) Run a query on the calling thread; None if the caller must use ``read``.
+
+        See ``HostedDatabase.read_on_caller_thread``. Also returns None if the database does not
+        exist.
+        """
         hosted = None if name == PRIMARY else self._databases.named(name)
         if hosted is None:
             return None
@@ -414,7 +430,7 @@ class Directory:
             return None
 
     def spool(self) -> Spool:
-        """Return a place for an answer that may become long."""
+        """Return a temporary file for a query result that may be large. The caller closes it."""
         return self._exporter.spool(self._spool_files)
 
     def scratch(self) -> Scratch:
@@ -423,6 +439,6 @@ class Directory:
         return Scratch(disk, path, self._env.workers.serial("scratch"), self._env.tasks.spawn)
 
     async def copy(self, name: str) -> DatabaseCopy:
-        """Copy a database as it is at one applied index. See ``export.Exporter.copy``."""
+        """Return a copy of a database at one applied index; see ``DatabaseExporter.copy``."""
         with self._env.tasks.stopping():
             return await self._exporter.whole(lambda: self._exporter.copy(lambda: self._find(name)))

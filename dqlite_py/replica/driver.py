@@ -1,10 +1,10 @@
-"""The Ready loop: the only caller of the Raft core's step and ready.
+"""The Raft driver: the Ready loop that connects the Raft core to the log and the network.
 
-Ordering. The core runs with asynchronous storage writes: what may leave before this member's disk
-has it (a leader's appends, heartbeats) comes as plain messages and is sent at once; what
-acknowledges something (append and vote responses, a leader's own vote for its entries) is attached
-to a storage message and leaves only after the fdatasync that covers it. Appends that queue up
-during an fdatasync share the next one.
+The core runs with asynchronous storage writes. Messages that do not depend on the local disk, such
+as a leader's appends and heartbeats, are sent immediately. Acknowledgements (append and vote
+responses, and a leader's acknowledgement of its own entries) are attached to a storage message, and
+are sent only after the fdatasync that covers it. Appends that queue up during one fdatasync share
+the next one.
 """
 
 from __future__ import annotations
@@ -58,11 +58,11 @@ _NEED_THE_LOG: Final = frozenset(
     MessageKind[name] for name in ("APP", "SNAP", "VOTE", "PRE_VOTE", "TIMEOUT_NOW")
 )
 _ROUNDS_A_TURN: Final = 4
-_COMMITS_A_WRITE: Final = 32  # how far the commit index on disk may be behind when entries come
+_COMMITS_A_WRITE: Final = 32  # in entries; beyond this, an append also writes the commit index
 
 
 class Driver:
-    """Runs the core against disk and network. Event loop only."""
+    """Feeds inputs to the Raft core, and writes, sends and applies its outputs. Event loop only."""
 
     def __init__(self, env: ReplicaEnv, raw: RawNode, storage: RaftStorage) -> None:
         self._raw = raw
@@ -75,24 +75,24 @@ class Driver:
         self._tick_interval_s = env.limits.tick_interval_s
         self._news = CommitNews(self.tell_commit, env.limits.commit_news_delay_s)
         self._applying = ApplyPace(env.applied, env.limits.apply_delay_s)
-        self.heartbeat_comes: Callable[[], None] | None = None  # told before the core is
-        self.stamper: Stamper  # set by a member that proposes; a witness has none
+        self.heartbeat_comes: Callable[[], None] | None = None  # called before the core sees it
+        self.stamper: Stamper  # set only on a server; a witness proposes nothing
         self._wanted = False  # the core may have outputs
-        self._scheduled = False  # and somebody will look at them
-        self._put_off = False  # until answers have left
+        self._scheduled = False  # a callback will process them
+        self._put_off = False  # processing waits until responses to clients have been sent
         self._processing = False
         self._stopped = False
-        self._moved = True  # whether role, term or leader may have
+        self._moved = True  # the role, the term or the leader
         self._appends: list[Message] = []
         self._writing = False
-        self.is_log_full = False  # a write of the log lacks space, and is being retried
+        self.is_log_full = False  # a log write ran out of space and is being retried
         self._hard_state = storage.initial_state()[0]
         self._commit = self.durable_commit = self._hard_state.commit
-        # Removals in the log that are not durably known to be committed, oldest first, and the
-        # last message to each member that would have said that the oldest is.
+        # The indexes of member removals that are not durably known to be committed, oldest first,
+        # and the last message to each member in which the commit of the oldest was withheld.
         self._removals = removals_in_log(storage, self.durable_commit)
         self._untold: dict[int, Message] = {}
-        self._grown: asyncio.Future[None] | None = None  # done when more of the log is on disk
+        self._grown: asyncio.Future[None] | None = None  # done after the next log write
 
     def connect(
         self,
@@ -103,7 +103,7 @@ class Driver:
         snapshots: SendsSnapshots,
         installer: InstallsSnapshots,
     ) -> None:
-        """Name those who are given what the core puts out."""
+        """Set the components that receive the Raft core's outputs."""
         self._transport = transport
         self._applier = applier
         self._leadership = leadership
@@ -114,26 +114,27 @@ class Driver:
 
     @property
     def leads(self) -> bool:
-        """Whether this member leads, for the core."""
+        """Whether the Raft core has the leader role. The member may not be serving writes yet."""
         return self._raw.role is Role.LEADER
 
     @property
     def election_timeout_s(self) -> float:
-        """After how long without a leader a member campaigns at the earliest, as it is now."""
+        """The current minimum time without a leader after which this member campaigns."""
         return self._raw.election_tick * self._tick_interval_s
 
     # --- inputs -----------------------------------------------------------------------------
     def kick(self) -> None:
-        """Look at the core's outputs soon, once for all inputs of this turn of the loop."""
+        """Process the core's outputs soon, once for all inputs of this event loop iteration."""
         self._wanted = True
         if not (self._scheduled or self._processing or self._stopped):
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._turn)
 
     def step(self, message: Message) -> None:
-        """Give the core a message from a peer; ``take_outputs`` must follow in this turn.
+        """Pass a peer's message to the core. Call ``process_outputs`` in the same loop iteration.
 
-        The replica ends if the message shows that this member's data is not the cluster's.
+        The replica stops if the message shows that this member's data has diverged from the
+        cluster's.
         """
         if self._stopped or (self.is_log_full and message.kind in _NEED_THE_LOG):
             return
@@ -146,10 +147,11 @@ class Driver:
             self._fail(explained(self._member_id, error))
 
     def propose(self, term: int, data: bytes, hosted: HostedDatabase | None = None) -> int | None:
-        """Append an entry in exactly ``term``; return its index, None if this member can not.
+        """Stamp an entry, append it and send it to the followers; return its index.
 
-        It leaves at once, to one member after the other. ``kick`` or ``take_outputs`` must follow
-        in this turn of the loop. ``hosted`` has its pages already. The entry is stamped here.
+        Returns None unless this member is the leader in exactly ``term`` and accepts proposals.
+        ``hosted`` is the database whose virtual WAL already has the entry's pages. Call
+        ``schedule_outputs`` or ``process_outputs`` in the same event loop iteration.
         """
         raw = self._raw
         if raw.role is not Role.LEADER or raw.term != term:
@@ -169,44 +171,44 @@ class Driver:
         return index
 
     def begin_read_round(self, context: bytes) -> None:
-        """Have the leader confirmed; the answer goes to the `ReadBarrier`."""
+        """Start a ReadIndex round. Its result is delivered to the ``ReadBarrier``."""
         try:
             self._raw.read_index(context)
-        except RaftError as error:  # the event loop, which may have called, would only log it
+        except RaftError as error:  # in a callback, the event loop would only log the error
             self._tasks.fail(error)
         self._wanted = True
         self.take_outputs()
 
     def snapshot_sent(self, member_id: int, ok: bool) -> None:
-        """Tell the core whether a snapshot that it wanted sent has arrived."""
+        """Report to the Raft core whether a snapshot transfer to a member succeeded."""
         self._raw.report_snapshot(member_id, ok)
         self.kick()
 
     def unreachable(self, member_id: int) -> None:
-        """Tell the core that messages to this member were lost: it probes instead of streaming."""
+        """Report lost messages to the core, which then probes the member instead of streaming."""
         self._raw.report_unreachable(member_id)
         self.kick()
 
     def tick(self) -> None:
-        """One heartbeat interval has passed; ``take_outputs`` must follow in this turn."""
+        """Advance the core's clock by one tick. Call ``process_outputs`` in the same iteration."""
         if self.leads or not self.is_log_full:  # a member that cannot append does not campaign
             self._raw.tick(int(self._clock.wall_s()))
-        self._moved = True  # a transfer may have been given up, which is no news to the core
+        self._moved = True  # the core does not report an aborted transfer
         self._wanted = True
 
     def tell_commit(self) -> None:
-        """Let followers hear of the commit index now: one of them may wait for it."""
+        """Send the commit index to the followers now, because one of them may be waiting for it."""
         self._news.told()
         for message in self._raw.commit_news():
             self._send(message)
         self._transport.flush()
 
     def stop(self) -> None:
-        """Ignore everything from now on."""
+        """Stop the driver: ignore all further inputs and fail tasks that wait for the log."""
         self._stopped = True
         if self._grown is not None:
             self._grown.set_exception(ServerStopped())
-            self._grown.exception()  # perhaps nobody waits any more
+            self._grown.exception()  # mark it as retrieved, since there may be no waiter
             self._grown = None
         self._news.stop()
         self._applying.stop()
@@ -217,16 +219,17 @@ class Driver:
         self.take_outputs()
 
     def take_outputs(self) -> None:
-        """Look at the core's outputs now if there are any; from inside an output, after it.
+        """Process the core's outputs now. A nested call leaves that to the outer one.
 
-        Each turn of the loop that a put has to wait for costs it as much as the work in it.
+        Calling this directly saves a put an event loop iteration, which costs about as much as the
+        put's own work.
         """
         if self._processing:
             return
         self._processing = True
         raw, log = self._raw, self._raw.log
         try:
-            for _ in range(_ROUNDS_A_TURN):  # outputs may bring inputs
+            for _ in range(_ROUNDS_A_TURN):  # outputs may cause new inputs
                 if not self._wanted or self._stopped:
                     break
                 self._wanted = False
@@ -242,14 +245,14 @@ class Driver:
         finally:
             self._processing = False
         if self._wanted:
-            self.kick()  # a lone member could work off its whole queue: others have their turn
+            self.kick()  # yield, or a single member could starve other tasks
 
     def _go_on_after_answers(self) -> None:
-        """Look at the core's outputs some turns of the loop later, unless there are new inputs.
+        """Defer the core's outputs by three event loop iterations, unless new inputs arrive.
 
-        What is written to a client leaves at the end of a turn: of this one, or of the next if a
-        task has to wake for it, or of the one after if others' answers are gathered with it. Work
-        done before that would delay the answer.
+        A response is written to the client's socket at the end of an iteration: this one, the next
+        if a task must wake up first, or the one after if it is batched with other responses. Any
+        work before that would add to the client's latency.
         """
         self._wanted = True
         if not self._put_off:
@@ -274,7 +277,7 @@ class Driver:
             self._leadership.check()
 
     def _take(self, ready: Ready) -> None:
-        """Do what the core wants done; until it is told more it wants nothing else."""
+        """Carry out one Ready: send its messages, write its entries and apply what is committed."""
         hard_state = ready.hard_state
         if ready.soft_state is not None or (
             hard_state is not None and hard_state.term != self._hard_state.term
@@ -296,27 +299,27 @@ class Driver:
             self._barrier.confirmed(read.context, read.index)
         changes_members = bool(applies) and change_members(applies)
         if changes_members or (answers_reader and self._raw.commit_untold):
-            # Whoever hears of its own removal stops, this member too: nobody may be left unaware.
-            # And who reads waits until it has applied as much as it was told.
+            # A member that learns of its own removal stops, so all others must learn the commit
+            # first. And a follower's read waits until the follower has applied the read index.
             self.tell_commit()
         self._transport.flush()
         if self._appends:
             self._write()
         follows = self._raw.role is not Role.LEADER
         if ready.entries and follows:
-            self._wanted = True  # what is committed has not been looked at
+            self._wanted = True  # committed entries have not been fetched yet
         if applies:
             more_comes = follows and self._raw.log.last > ready.committed_entries[-1].index
-            # Nobody who has a change of members to apply can become the leader.
+            # Never delay a membership change: a member cannot campaign until it is applied.
             self._applying.hand_over(applies, more_comes=more_comes and not changes_members)
         if not follows:
             (self._news.untold if self._raw.commit_untold else self._news.told)()
 
     def _append(self, message: Message) -> None:
-        """Write ``message`` with the next; but a commit index, if it brings no more, can wait."""
+        """Queue a storage message for the next log write, unless it only raises the commit index."""
         for entry in message.entries:
             while self._removals and self._removals[-1] >= entry.index:
-                self._removals.pop()  # replaced
+                self._removals.pop()  # this entry overwrites the removal
             if entry.kind is not EntryKind.NORMAL and may_remove(entry):
                 self._removals.append(entry.index)
         known = self._hard_state
@@ -332,10 +335,10 @@ class Driver:
             self._commit = max(self._commit, message.commit)
 
     def _send(self, message: Message) -> None:
-        """Send, but let nobody hear of a committed removal before that is durable here.
+        """Send a message, but withhold the commit of a removal until that is durable locally.
 
-        The member that is removed stops when it hears. If this one then lost its knowledge, it
-        would count on the other's vote for ever, and of two members it could not win alone.
+        The removed member stops when it learns of the commit. If this member then crashed and
+        forgot the commit, it would wait forever for the removed member's vote in a cluster of two.
         """
         if self._removals and message.commit >= self._removals[0]:
             self._untold[message.to] = message
@@ -343,7 +346,7 @@ class Driver:
         self._transport.send(message, soon=False)
 
     def _commit_is_durable(self, index: int) -> None:
-        """The commit index on disk has moved: send again what could not be told before."""
+        """Record a new durable commit index, and resend the messages in which it was withheld."""
         self.durable_commit = max(self.durable_commit, index)
         while self._removals and self._removals[0] <= self.durable_commit:
             self._removals.pop(0)
@@ -359,7 +362,7 @@ class Driver:
         messages, self._appends = self._appends, []
         for position, message in enumerate(messages):
             if message.snapshot is not None:
-                # What came before it is written first; what comes after waits for it.
+                # Messages before a snapshot are written first, and those after it wait for it.
                 self._appends = messages[position + 1 :] if position == 0 else messages[position:]
                 if position == 0:
                     self._writing = True
@@ -375,19 +378,20 @@ class Driver:
 
     def _submit(self, messages: list[Message], batches: list[AppendBatch]) -> None:
         self._writing = True
-        # The others may do without a leader's disk, so that must not hold up the event loop.
+        # A quorum can commit without the leader's disk, so a slow write must not block its loop.
         aside = self.leads and len(self._raw.configuration.voters.ids) > 1
         future = self._pace.write(batches, aside=aside)
-        if future.done():  # written on the spot: the acknowledgements need not wait for a turn
+        if future.done():  # written inline, so acknowledge without waiting for the next iteration
             self._written(messages, batches, future)
         else:
             future.add_done_callback(partial(self._written, messages, batches))
 
     def _batch(self, message: Message) -> AppendBatch | None:
-        """Return what must be written for ``message``; None if nothing that matters yet.
+        """Return the log write that ``message`` requires, or None if it requires none yet.
 
-        A commit index alone is not worth a disk write: it is a lower bound that rides along with
-        entries, now and then, and checkpoints make it durable first (rule 2).
+        A new commit index alone is not worth a disk write. The stored value is a lower bound that
+        is occasionally written along with entries, and a checkpoint makes it durable first
+        (invariant "replay before SQL").
         """
         known = self._hard_state
         self._commit = max(self._commit, message.commit)
@@ -426,10 +430,10 @@ class Driver:
             self._grown = None
 
     def _result(self, done: asyncio.Future[WriteResult]) -> WriteResult | None:
-        """Return what a write came to; None if the replica has stopped, maybe over it."""
+        """Return the result of a log write; None if the write failed or the driver has stopped."""
         if done.cancelled():
             return None
-        error = done.exception()  # to be asked for even then: else asyncio logs it
+        error = done.exception()  # retrieve it even after a stop, or asyncio logs it
         if self._stopped:
             return None
         if error is not None:
@@ -438,17 +442,19 @@ class Driver:
         return done.result()
 
     def _fail(self, error: BaseException) -> None:
-        """End the replica, and do nothing more until its tasks have ended.
+        """Stop the driver immediately, and fail the replica.
 
-        Else an append that is repeated would be acknowledged: for the core it is in the log.
+        If the driver ran until the replica's tasks ended, it would acknowledge a resent append,
+        because the core believes that the entries are in the log.
         """
         self.stop()
         self._tasks.abort(error)
 
     def _stored(self, messages: list[Message], result: WriteResult | None = None) -> None:
-        """Everything ``messages`` asked for is durable: tell the others, then the own core.
+        """Send the acknowledgements of durable ``messages``, first to peers, then to the core.
 
-        In this order, because a leader waits for it. The own core may read what ``result`` brings.
+        Peers come first because the leader is waiting. ``result`` is published before the local
+        core is stepped, since the core may then read the new entries.
         """
         others = False
         for message in messages:
@@ -469,11 +475,11 @@ class Driver:
         self.take_outputs()
 
     async def _install(self, message: Message) -> None:
-        """Replace the state by a received snapshot, then acknowledge it (rule 6)."""
+        """Install a received snapshot, then acknowledge it (invariant "atomic snapshot")."""
         known = self._hard_state
         try:
             if message.term and (message.term, message.vote) != (known.term, known.vote):
-                # Only term and vote: commit index and entries belong behind the snapshot.
+                # Store only term and vote now. The commit index and entries follow the snapshot.
                 elected = HardState(message.term, message.vote, known.commit)
                 self._hard_state = elected
                 await self._store(AppendBatch(hard_state=elected))
@@ -495,11 +501,11 @@ class Driver:
         self._storage.publish(result)
 
     async def written(self, index: int, *, waits_for_space: bool = True) -> None:
-        """Return when the log on disk has all up to ``index``, which must be committed.
+        """Wait until the local log is durable up to ``index``, which must be committed.
 
-        Unless it ``waits_for_space``, it raises DiskFull while the log is full.
+        If ``waits_for_space`` is False, raises DiskFull while the log is full.
         """
-        while self._raw.stable_commit < index:  # the others were quicker than this disk
+        while self._raw.stable_commit < index:  # a quorum was faster than the local disk
             if self._stopped:
                 raise ServerStopped
             if self.is_log_full and not waits_for_space:
@@ -508,9 +514,9 @@ class Driver:
             await asyncio.shield(self._grown)
 
     async def make_commit_durable(self, index: int) -> None:
-        """Return when the log on disk has all up to ``index``, and a commit index >= it (rule 2).
+        """Wait until the log up to ``index`` and a commit index that covers it are both durable.
 
-        It must be committed. On a full disk this waits for space.
+        ``index`` must be committed. On a full disk this waits for space.
         """
         await when_space_allows(partial(self.store_commit, index))
 
@@ -521,7 +527,7 @@ class Driver:
         await self.written(index, waits_for_space=False)
         future = self._worker.run(lambda: self._storage.store_commit(index))
         future.add_done_callback(partial(self._commit_stored, index))
-        await asyncio.shield(future)  # a client may give up; what was written must be published
+        await asyncio.shield(future)  # the write must be published even if the caller is cancelled
 
     def _commit_stored(self, index: int, done: asyncio.Future[WriteResult]) -> None:
         result = None if _lacks_space(done) else self._result(done)
@@ -539,10 +545,7 @@ def _lacks_space(done: asyncio.Future[WriteResult]) -> bool:
 
 
 def explained(member_id: int, error: OwnLogLost | CommittedElsewhere) -> DataOutOfStep:
-    """Return what an operator is told: this member's data and the cluster's are not of one piece.
-
-    One line, with what was found and the way out.
-    """
+    """Return the error that explains how this member's data diverged, and how to recover."""
     if isinstance(error, OwnLogLost):
         found = (
             "the data of this member is older than what it has told the others: it has "

@@ -14,40 +14,40 @@ if TYPE_CHECKING:
 
 
 class Applies(Protocol):
-    """Is given what is committed; an `Applier`, or a witness."""
+    """The receiver of committed entries: an ``EntryApplier`` or a witness."""
 
     executed: deque[tuple[int, int, HostedDatabase]]
 
     def committed(self, term: int, index: int) -> bool:
-        """See ``Applier.committed``."""
+        """Apply this leader's own batches up to ``index``; return whether there were any."""
 
     def submit(self, message: Message) -> None:
-        """Apply the entries of ``message``, then tell the core."""
+        """Apply the committed entries in ``message``, then report that to the Raft core."""
 
 
 class FollowsRole(Protocol):
-    """Is told that role, term or leader may have moved."""
+    """A component that reacts to changes of the Raft role, term or leader."""
 
     def check(self) -> None:
-        """Look at the core."""
+        """React to the current role, term and leader, which may have changed."""
 
 
 class TakesReads(Protocol):
-    """Is told of confirmed reads."""
+    """The receiver of the results of ReadIndex rounds."""
 
     def confirmed(self, context: bytes, index: int) -> None:
-        """The round of ``context`` may read what is applied at ``index``."""
+        """Release the reads of the round ``context`` as soon as ``index`` is applied."""
 
 
 class SendsSnapshots(Protocol):
-    """Is given the snapshots that the core wants sent."""
+    """The component that transfers the snapshots which the Raft core wants to send."""
 
     def send(self, message: Message) -> None:
-        """Send what belongs to the snapshot, then ``message``."""
+        """Transfer the snapshot's files, then send the Raft message itself."""
 
 
 class InstallsSnapshots(Protocol):
-    """Is given received snapshots."""
+    """The component that installs received snapshots."""
 
     async def install(self, message: Message) -> None:
-        """Put the snapshot in the place of everything; durable on return."""
+        """Replace all local state by the snapshot in ``message``. The result is durable on return."""

@@ -1,35 +1,37 @@
-"""What the data of a Raft entry means: nothing, a transaction's frames, or what is to become of a
-database.
+"""The encoding of log entries: SQLite transactions, and changes to the list of databases.
 
-Layout (big endian), version 1::
+An empty entry is a new leader's no-op. All numbers are big endian. Version 1::
 
-    frames:  u8 kind=1 | u8 version | u64 database | u64 term | u64 previous | u16 note length |
-             note | encoded frame batch (see vfs.frames)
-    create:  u8 kind=2 | u8 version | u32 page size | u8 name length | name | genesis page |
+    frames:  u8 kind=1 | u8 version | u64 database | u64 term | u64 previous |
+             u16 metadata length | metadata | encoded frame batch (see vfs.frames)
+    create:  u8 kind=2 | u8 version | u32 page size | u8 name length | name | first page |
              u64 quota, if there is one
     drop:    u8 kind=3 | u8 version | u64 database
     quota:   u8 kind=4 | u8 version | u64 database | u64 quota
 
-Version 2, of a transaction whose pages fill several entries::
+Version 2, for a transaction that spans several entries::
 
-    part:    as frames | u32 number, from 0 | u32 of how many | note | encoded frame batch
+    part:    header of frames | u32 part number, from 0 | u32 number of parts | metadata |
+             encoded frame batch
 
-It has no effect before its last part, which alone has a note. No other frames of its database stand
-between them. It is void if a leader's empty entry does, or the beginning of another, or a part 0 of
-0, which is nothing else than that.
+The transaction takes effect with its last part, which is the only one with metadata. No other
+frames of the same database lie between its parts. It is aborted by a leader's no-op, by the start
+of another transaction of that database, or by an explicit abort entry, which is encoded as part 0
+of 0.
 
 Version 3::
 
-    frames:  as in version 1, but the batch has deltas (rule 25)
+    frames:  as in version 1, but the batch contains deltas (invariant "exact delta base")
 
-Version 4, any of the above with its commit time (rule 28)::
+Version 4, any of the above with its commit time (invariant "monotonic commit time")::
 
     stamped: u8 kind=5 | u8 version | u8 flags: 1 reliable, 2 stepped | u64 Unix microseconds |
              entry
 
-``database`` is the index of the entry that created the database. ``term`` and ``previous`` tie the
-page images to the exact log prefix they were made on (rule 1): a page image applied after
-any other prefix would corrupt the database.
+``database`` is the index of the entry that created the database, and ``previous`` is the index of
+its previous transaction. ``term`` and ``previous`` tie the page images to the log prefix on which
+they were produced (invariant "exact prefix"). Applying them after any other prefix would corrupt
+the database.
 """
 
 from __future__ import annotations
@@ -65,11 +67,11 @@ class Stamp(NamedTuple):
     """The cluster time at which a leader proposed an entry.
 
     Attributes:
-        unix_s: not less than that of the previous stamp, unless ``is_stepped``.
+        unix_s: not less than that of the previous stamp, unless ``follows_clock_step``.
         is_reliable: whether a majority of the clocks agreed. If not, ``unix_s`` repeats the
             previous stamp, or is 0 if there is none.
-        is_stepped: whether the cluster time jumped, in either direction, since the previous
-            reliable stamp.
+        follows_clock_step: whether the cluster time jumped, in either direction, since the
+            previous reliable stamp.
     """
 
     unix_s: float
@@ -78,7 +80,7 @@ class Stamp(NamedTuple):
 
 
 class FramesEntry(NamedTuple):
-    """One committed SQLite transaction of one database."""
+    """A log entry with the page images of one SQLite transaction."""
 
     database: int
     term: int
@@ -88,7 +90,7 @@ class FramesEntry(NamedTuple):
 
 
 class PartEntry(NamedTuple):
-    """Some pages of a transaction that fills ``total`` entries; ``number`` is from 0."""
+    """A log entry with part ``number`` (from 0) of a transaction that spans ``total`` entries."""
 
     number: int
     total: int
@@ -97,7 +99,7 @@ class PartEntry(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CreateEntry:
-    """A database comes into being, with its first page."""
+    """A log entry that creates a database, and contains its first page."""
 
     name: str
     page_size: int
@@ -107,17 +109,17 @@ class CreateEntry:
 
 @dataclass(frozen=True, slots=True)
 class DropEntry:
-    """A database goes, with all that is in it."""
+    """A log entry that drops a database."""
 
     database: int
 
 
 @dataclass(frozen=True, slots=True)
 class QuotaEntry:
-    """A database may have another size from now on."""
+    """A log entry that changes the size quota of a database."""
 
     database: int
-    quota_bytes: int  # 0: no limit of its own
+    quota_bytes: int  # 0 means no quota
 
 
 Content = FramesEntry | PartEntry | CreateEntry | DropEntry | QuotaEntry
@@ -128,7 +130,7 @@ def encode_frames(
 ) -> bytes:
     """Return the entry data for a transaction; ``frames`` is an encoded FrameBatch.
 
-    One that has ``deltas`` is refused by older versions.
+    Older releases refuse an entry that has ``deltas``.
     """
     version = _DELTAS_VERSION if deltas else _VERSION
     head = _FRAMES_HEAD.pack(_FRAMES_KIND, version, database, term, previous, len(note))
@@ -136,14 +138,14 @@ def encode_frames(
 
 
 def encode_part(content: FramesEntry, number: int, total: int) -> bytes:
-    """Return the entry data for one part of a transaction, see ``PartEntry``."""
+    """Return the entry data for one part of a multi-part transaction."""
     database, term, previous, note, frames = content
     head = _FRAMES_HEAD.pack(_FRAMES_KIND, _PART_VERSION, database, term, previous, len(note))
     return b"".join((head, _PART.pack(number, total), note, frames))
 
 
 def encode_void(database: int, term: int) -> bytes:
-    """Return the entry data that ends a transaction whose last part will not come."""
+    """Return the entry data that aborts a database's incomplete multi-part transaction."""
     return encode_part(FramesEntry(database, term, 0, b"", b""), 0, 0)
 
 
@@ -156,23 +158,23 @@ def encode_create(name: str, page_size: int, genesis: bytes, quota_bytes: int = 
 
 
 def encode_drop(database: int) -> bytes:
-    """Return the entry data that drops the database which the entry at ``database`` created."""
+    """Return the entry data that drops the database with this creation index."""
     return _DROP.pack(_DROP_KIND, _VERSION, database)
 
 
 def encode_quota(database: int, quota_bytes: int) -> bytes:
-    """Return the entry data that gives the database created at ``database`` another quota."""
+    """Return the entry data that sets the quota of the database with this creation index."""
     return _NEW_QUOTA.pack(_QUOTA_KIND, _VERSION, database, quota_bytes)
 
 
 def with_stamp(data: bytes, unix_us: int, is_reliable: bool, is_stepped: bool) -> bytes:
-    """Return unstamped, non-empty entry data with a stamp. Older versions refuse the result."""
+    """Prefix non-empty, unstamped entry data with a commit stamp. Older releases refuse it."""
     flags = is_reliable * _RELIABLE | is_stepped * _STEPPED
     return _STAMP_HEAD.pack(_STAMPED, flags, unix_us) + data
 
 
 def stamp_of(data: bytes) -> Stamp | None:
-    """Return the stamp of a normal entry's data; None if it has none."""
+    """Return the commit stamp in a normal entry's data, or None if it has no stamp."""
     if not data.startswith(_STAMPED) or len(data) < _STAMP_HEAD.size:
         return None
     _, flags, unix_us = _STAMP_HEAD.unpack_from(data)
@@ -180,10 +182,10 @@ def stamp_of(data: bytes) -> Stamp | None:
 
 
 def decode(data: bytes) -> Content | None:
-    """Return what an entry means; None for the empty entry of a new leader.
+    """Parse the data of a normal entry. Returns None for a new leader's no-op.
 
-    Raises NewerFormat for a version this program does not know and InvariantBroken for anything
-    else: the log's checksum held, so the bytes are what some member meant to write.
+    Raises NewerFormat for an unknown version. Any other malformed data raises InvariantBroken: it
+    passed the log's checksum, so a member must have written it that way.
     """
     if not data:
         return None
@@ -194,7 +196,7 @@ def decode(data: bytes) -> Content | None:
 
 
 def database_of(data: bytes) -> int:
-    """Return the database whose frames an entry has; 0 for any other entry."""
+    """Return the creation index of the database that an entry writes pages to; otherwise 0."""
     at = _content_start(data)
     if len(data) < at + _FRAMES_HEAD.size or data[at] != _FRAMES_KIND:
         return 0

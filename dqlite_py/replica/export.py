@@ -1,8 +1,8 @@
-"""Copies that clients take away: databases at one index, and answers too long for memory.
+"""Point-in-time copies of database files, for backups, clients and the repair of other members.
 
-A copy is made like the stage of a snapshot: a checkpoint brings everything up to one index into
-the file, and no other may run while the file is copied. Writers wait for neither, nor for a client
-that takes the copy slowly.
+A copy is made like a snapshot: a checkpoint brings the file up to one index, and no other
+checkpoint runs while the file is copied. Writers wait neither for the copy nor for a client that
+downloads it slowly.
 
 Administrators, other members and tenants each have their own limit on open copies, so none of these
 groups can lock out another.
@@ -47,25 +47,25 @@ Copy = TypeVar("Copy")
 
 # In the data directory; what a crash leaves there goes at the next start.
 # Each open copy takes as much of the disk as its database.
-MOST_COPIES = 2  # for administrators, and as many for other members
-MAX_TENANT_COPIES = 4  # for all tenants together; one tenant gets half of them
+MOST_COPIES = 2  # for administrators, and the same number for other members
+MAX_TENANT_COPIES = 4  # for all tenants together; one tenant may use half of them
 _RETRY_S: Final = 0.05
-CHUNK_BYTES = 256 << 10  # the event loop is held up by each
-REPLACED_S: Final = 120.0  # for a damaged file: a gigabyte takes some of it
+CHUNK_BYTES = 256 << 10  # small, because handling a chunk blocks the event loop
+REPLACED_S: Final = 120.0  # long enough to replace a damaged file of a gigabyte
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterCopy:
-    """Files that no write reaches any more, of all databases, etcd's among them.
+    """Immutable copies of all database files, including the primary, at one log index.
 
-    Whoever asked for it closes it, whatever happens.
+    The caller must always close it.
     """
 
-    index: int  # everything up to it in the log is in the files, and nothing else
-    term: int  # of that entry
-    changes_from: int  # first entry of a large transaction that was under way; 0: there was none
-    files: tuple[tuple[DatabaseRecord, str], ...]  # with their paths
-    close: Callable[[], None]  # deletes the files, in the background
+    index: int  # the files reflect exactly the log entries up to this index
+    term: int  # the term of that entry
+    changes_from: int  # the first part of a multi-part transaction in progress, or 0
+    files: tuple[tuple[DatabaseRecord, str], ...]  # each database with the path of its copy
+    close: Callable[[], None]  # deletes the files in the background
     sha256: Mapping[str, bytes]  # of each file, by path
 
 
@@ -83,7 +83,7 @@ class _Places:
         self._open = 0
 
     def take(self) -> Callable[[], None]:
-        """Take a place and return the function that frees it. Raises TooManyRequests."""
+        """Take a slot and return the function that frees it. Raises TooManyRequests."""
         if self._open >= MOST_COPIES:
             raise TooManyRequests
         self._open += 1
@@ -94,7 +94,7 @@ class _Places:
 
 
 class Exporter:
-    """Makes copies of databases. Event loop only."""
+    """Makes point-in-time copies of database files. Event loop only."""
 
     def __init__(
         self,
@@ -103,7 +103,6 @@ class Exporter:
         storage: RaftStorage,
         checkpointer: Checkpointer,
     ) -> None:
-        """``spawn`` runs what outlives a call, in a task that somebody owns."""
         self._env = env
         self._databases = databases
         self._storage = storage
@@ -111,12 +110,13 @@ class Exporter:
         self._directory = f"{env.directory}/{EXPORT_DIRECTORY}"
         self._for_administrators, self._for_members = _Places(), _Places()
         self._for_tenants = FairQuota(MAX_TENANT_COPIES)
-        self._tenant_turn = asyncio.Lock()  # so a snapshot waits for one tenant's copy at most
+        self._tenant_turn = asyncio.Lock()  # so that a snapshot waits for at most one tenant's copy
         self._number = 0
 
     async def whole(self, make: Callable[[], Awaitable[Copy]]) -> Copy:
-        """Return the copy that ``make`` makes: another one, once another member's file is in the
-        place of a damaged one. Raises what was found if none comes within ``REPLACED_S``.
+        """Return the copy made by ``make``; if a file is damaged, retry after its repair.
+
+        Raises the original CorruptFile if the repair does not finish within ``REPAIR_WAIT_S``.
         """
         while True:
             try:
@@ -135,12 +135,12 @@ class Exporter:
     async def copy(
         self, find: Callable[[], HostedDatabase | None], *, for_member: bool = False
     ) -> DatabaseCopy:
-        """Return a copy at the index that is applied here at some moment after the call.
+        """Return a copy of one database at the current applied index or a later one.
 
-        ``find`` names the database, once it may be copied; what it raises is raised. Raises
-        TooManyRequests while the caller's group has too many open or if a tenant's copy delays
-        etcd's writes, NoLeader while there is no database, CopyRefused when the disk has no room
-        for it, DiskFailed.
+        ``find`` returns the database. It is called once copying can start, and its errors
+        propagate. Raises TooManyRequests if the caller's group has too many open copies or if a
+        tenant's copy delays etcd's writes, NoLeader if ``find`` returns None, CopyRefused if the
+        disk lacks space, or DiskFailed.
         """
         tenant = TENANT.get()
         free_place = self._take_place(tenant, for_member=for_member)
@@ -152,12 +152,12 @@ class Exporter:
         try:
             async with checkpointed(find) as (hosted, index):
                 if find() is not hosted:
-                    raise DatabaseNotFound  # dropped: no checkpoint has seen to its file
+                    raise DatabaseNotFound  # dropped meanwhile, so its file was not checkpointed
                 last_frames = hosted.base_frames
                 worker = hosted.checkpointer
                 size_bytes, digest = await worker.run(partial(self._write, hosted, path, may_go_on))
         except BaseException:
-            # A job goes on without its caller; its own worker removes the file after it.
+            # The job outlives a cancelled caller, so remove the file on the same worker, after it.
             self._env.tasks.spawn(self._close(path, worker, free_place))
             raise
         return DatabaseCopy(
@@ -179,7 +179,7 @@ class Exporter:
     async def _checkpointed(
         self, find: Callable[[], HostedDatabase | None]
     ) -> AsyncIterator[tuple[HostedDatabase, int]]:
-        """Yield a database and the index that its file is at; no checkpoint runs meanwhile."""
+        """Checkpoint a database, and yield it with its new base while other checkpoints wait."""
         async with self._checkpointer.still():
             hosted = _found(find)
             yield hosted, await self._checkpointer.completed_at([hosted])
@@ -202,9 +202,10 @@ class Exporter:
             await asyncio.sleep(_RETRY_S)
 
     async def copy_all(self) -> ClusterCopy:
-        """Return copies of all databases at one index that is applied here after the call.
+        """Return copies of all databases at one index, the current applied index or a later one.
 
-        Raises as ``copy``. Meanwhile no checkpoint runs, so writes wait if they fill the WALs.
+        Raises the same errors as ``copy``. No checkpoint runs meanwhile, so writes wait if they
+        fill the WALs.
         """
         free_place = self._for_administrators.take()
         self._number += 1
@@ -235,13 +236,13 @@ class Exporter:
         )
 
     def spool(self, files: Worker) -> Spool:
-        """Return a place for an answer that may become long; ``files`` reads and deletes it."""
+        """Return a new spool for a query result. The worker ``files`` reads and deletes it."""
         self._number += 1
         path = f"{self._directory}/{self._number}"
         return Spool(self._env.disk, path, files, self._env.tasks.spawn)
 
     def temporary_directory(self) -> tuple[Disk, str]:
-        """Return the disk and an unused path on it, which the next start deletes."""
+        """Return the disk and an unused path on it. The next start deletes whatever is left there."""
         self._number += 1
         return self._env.disk, f"{self._directory}/{self._number}"
 
@@ -253,7 +254,7 @@ class Exporter:
         return await self._env.files.run(partial(self._read_file, path, offset))
 
     def _prepare(self, directory: str, size_bytes: int) -> None:
-        """Make a folder for copies of so many bytes together."""
+        """Create a directory for copies, and check that ``size_bytes`` fit into it."""
         try:
             self._env.disk.mkdir(directory)
             require_room(self._env.disk, directory, size_bytes)
@@ -277,7 +278,7 @@ class Exporter:
             raise DiskFailed(path=path, detail=str(error)) from error
 
     def _remove(self, path: str) -> None:
-        """Remove a copy, or a folder of them."""
+        """Delete a copy, or a directory of copies."""
         try:
             if not self._env.disk.exists(path):
                 return

@@ -1,4 +1,4 @@
-"""What can be measured of a running replica, for whoever shows it."""
+"""Read-only statistics of a running replica, for metrics and status reports."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from dqlite_py.replica.counters import ReplicaCounters
 
 
 class Figures:
-    """Reads the parts and changes nothing. Event loop only."""
+    """A read-only view of the replica's counters and gauges. Event loop only."""
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
 
     @property
     def counters(self) -> ReplicaCounters:
-        """What the parts have counted since the start."""
+        """The totals that the replica's components have counted since the start."""
         return self._parts.counters
 
     @property
@@ -25,40 +25,40 @@ class Figures:
 
     @property
     def pending_writes(self) -> int:
-        """How many writes wait for consensus on this member."""
+        """The number of writes to the primary database that are queued or not yet committed."""
         pipeline = self._parts.leadership.pipeline
         return pipeline.pending if pipeline is not None else 0
 
     @property
     def reads_failed(self) -> int:
-        """How many linearizable reads were not confirmed in time."""
+        """The number of linearizable reads that timed out waiting for their ReadIndex round."""
         return self._parts.barrier.failed
 
     @property
     def reads_slow(self) -> int:
-        """How often a confirmation of reads was asked for again."""
+        """The number of times that a ReadIndex round was resent for lack of a response."""
         return self._parts.barrier.slow
 
     @property
     def reads_under_way(self) -> int:
-        """How many reads of the primary database are under way."""
+        """The number of reads of the primary database that are running now."""
         hosted = self._parts.databases.primary
         return 0 if hosted is None else hosted.db.reads_under_way
 
     @property
     def log_bytes_written(self) -> int:
-        """How many bytes of batches have been appended to the log since the start."""
+        """The number of bytes appended to the Raft log since the start."""
         return self._parts.storage.bytes_written
 
     def peers(self) -> dict[int, PeerCounters]:
-        """Return what was counted of every peer that is a member now, by its id."""
+        """Return the transport's counters for each current peer, by member id."""
         found = self._parts.transport.counters.peers
         return {member_id: found[member_id] for member_id in sorted(self._parts.transport.peers())}
 
     def timeouts_wanted_ms(self) -> dict[int, int]:
-        """Return, by peer, the election timeout that its distance takes; 0: the present one."""
+        """Return the election timeout that each peer's RTT requires; 0 if no change is needed."""
         return self._parts.distances.wanted_ms()
 
     def connected(self) -> frozenset[int]:
-        """Return the ids of the peers to which a connection stands."""
+        """Return the ids of the peers to which this member is connected."""
         return self._parts.transport.connected()

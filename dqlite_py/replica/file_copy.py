@@ -1,4 +1,4 @@
-"""Writing large files without delaying the log's fsync."""
+"""Helpers for writing large files without delaying the log's fsync."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from dqlite_py.replica.space import NO_ROOM, require_room
 from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.sqlite.database import Database
 
-# Of a file, made durable before it goes on: the log's own fsync may have to wait for all that the
-# system has not written yet, a second for a gigabyte and a tenth of that for this much.
+# A large file is synced each time it has grown by this much. The log's fsync may have to wait for
+# all unwritten data on the file system, which can take a second for a gigabyte.
 PACE_BYTES: Final = 2 << 20
 
 
 def keep_pace(file: DiskFile, size_bytes: int, added_bytes: int) -> None:
-    """Make a growing file durable each time that ``PACE_BYTES`` more are in it."""
+    """Sync a growing file whenever its size passes a multiple of ``SYNC_INTERVAL_BYTES``."""
     if size_bytes // PACE_BYTES != (size_bytes - added_bytes) // PACE_BYTES:
         file.fdatasync()
 
 
 def failure(path: str, error: OSError) -> CopyRefused | DiskFailed:
-    """Return what an error of the disk means for a copy: without room there is none, no more."""
+    """Convert an OSError during a copy: CopyRefused for a full disk, otherwise DiskFailed."""
     if error.errno in NO_ROOM:
         return CopyRefused()
     return DiskFailed(path=path, detail=str(error))

@@ -1,4 +1,4 @@
-"""The decision when a leader may start to log a format that older versions cannot read."""
+"""The gate that decides when a leader may log a format that older releases cannot read."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import math
 
 
 class FormatGate:
-    """Opens once all members have been able to read a format for the whole downgrade window.
+    """Opens once all members have supported a log format for the whole downgrade window.
 
     Attributes:
         is_open: whether the format may be logged now.
-        has_begun: whether the window is over, because the cluster is new or its log already
-            contains the format. The owner sets it; a member of an older version clears it.
+        is_format_in_use: whether the window is skipped, because the cluster is new or its log
+            already contains the format. The owner sets it; a member of an older release clears it.
     """
 
     def __init__(self, window_s: float) -> None:
@@ -25,11 +25,11 @@ class FormatGate:
 
         Args:
             now_s: the monotonic time.
-            all_read: whether every member is known to read the format.
+            all_support: whether every member is known to read the format.
             has_older: whether a member is known not to read it.
         """
         if has_older:
-            self.has_begun = False  # the upgrade of that member gets a window of its own
+            self.has_begun = False  # that member's upgrade starts a new window
         if has_older or not all_read:
             self.is_open, self._opens_s = False, math.inf
         elif not self.is_open:

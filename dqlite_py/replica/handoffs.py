@@ -20,12 +20,12 @@ from dqlite_py.replica.membership import Membership
 from dqlite_py.replica.reachability import PATIENCE_S, Neighbours
 from dqlite_py.replica.space import SpaceReport
 
-_ALL_FULL_PAUSE_S: Final = 60.0  # between handovers: a used-up quota shows in no report
-_STANDS_STILL_S: Final = 3.0  # less than a request waits for consensus
+_ALL_FULL_PAUSE_S: Final = 60.0  # between transfers; reports do not show an exhausted disk quota
+_STANDS_STILL_S: Final = 3.0  # shorter than the request timeout
 
 
 class FullLeader:
-    """Hands the leadership over when this member's full disk holds up what others could do."""
+    """Transfers leadership when the leader's full disk blocks work that another server could do."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class FullLeader:
         membership: Membership,
         reports: Callable[[], Mapping[int, SpaceReport]],
     ) -> None:
-        """``reports`` returns what is known of each member's free space."""
+        """``reports`` returns the latest free-space report of each member."""
         self._env = env
         self._raw = raw
         self._driver = driver
@@ -48,7 +48,7 @@ class FullLeader:
         self._tried_s = -math.inf
 
     def check(self) -> None:
-        """Hand over if that may help; to be called every tick."""
+        """Start a leadership transfer if it may help. Call this every tick."""
         raw = self._raw
         if raw.role is not Role.LEADER:
             return
@@ -73,11 +73,11 @@ class FullLeader:
 
 
 class StandingDisk:
-    """Lets another member lead once everybody waits for this one's disk.
+    """Transfers leadership when the leader's disk has stalled and blocks the whole cluster.
 
-    The others write without it for as long as the virtual WALs have room, which checkpoints make,
-    and until a change of members or databases comes: all that waits for this log. Until then
-    nothing is gained: clients of this member would wait for its disk under another leader.
+    The followers can commit without the leader's disk until its virtual WALs are full, or until a
+    change of members or databases must be applied. Both need the leader's own log. An earlier
+    transfer would gain nothing, because this member's clients would still wait for its disk.
     """
 
     def __init__(
@@ -91,14 +91,14 @@ class StandingDisk:
         self._since_s = 0.0
 
     def check(self) -> None:
-        """Look whether the log grows if it should; to be called every tick."""
+        """Start a leadership transfer if the log has stalled for too long. Call this every tick."""
         raw, now_s = self._raw, self._env.clock.now_s()
         written = raw.stable_commit
         is_behind = raw.role is Role.LEADER and written == self._written < raw.commit
         if not is_behind or (self._room.is_set() and self._env.applied.index == raw.commit):
             self._written, self._since_s = written, now_s
         elif now_s - self._since_s >= _STANDS_STILL_S:
-            self._since_s = now_s  # whoever is asked may not be able to
+            self._since_s = now_s  # retry later if the transfer fails
             self._env.warn("the disk of the leader stands still", {"log_ends": written})
             self._env.tasks.spawn(self._lead_elsewhere())
 
@@ -107,11 +107,11 @@ class StandingDisk:
 
 
 class UnansweredLeader:
-    """Gives leadership away for a member that hears this one and can not answer it.
+    """Transfers leadership when a follower receives the leader's messages but cannot respond.
 
-    A member that can not be told where this one has moved dials it where it was listed. It would
-    learn the new place from the log, but it applies only what it has acknowledged. Under a leader
-    that it can answer it catches up.
+    A follower of an older release dials a leader that has moved at its old address. The new address
+    is in the log, but the follower cannot apply that entry while its acknowledgements are lost. It
+    catches up under a leader that it can reach.
     """
 
     def __init__(
@@ -126,10 +126,11 @@ class UnansweredLeader:
         self._leadership = leadership
         self._membership = membership
         self._since_s: dict[int, float] = {}
-        self._helped: set[int] = set()  # once each: another leader may have moved as well
+        # One transfer per member, as the next leader may have moved too.
+        self._helped: set[int] = set()
 
     def check(self) -> None:
-        """Look whether there is such a member; to be called every tick."""
+        """Start a leadership transfer if a link has been one-way for too long. Call it every tick."""
         deaf = self._unanswering() if self._leadership.serving else set()
         now_s = self._env.clock.now_s()
         self._since_s = {one: self._since_s.get(one, now_s) for one in deaf}

@@ -1,9 +1,10 @@
-"""A database file with a damaged page is replaced by another member's, while this one goes on.
+"""Online repair: a damaged database file is replaced by a copy from another member.
 
-Its log and its vote are as good as ever, so it stays a member. It lets another one lead, serves
-what it can read, and keeps the log from here on. The file that comes is what its own checkpoint
-would have written at some index; from there on its own log has everything. The peer protocol is as
-it was: a member that does not know the call refuses it, and the next one is asked.
+The log and the vote of the affected member are intact, so it remains a member. It transfers
+leadership, serves the reads that it can, and retains its log from the moment of detection. The copy
+equals what the member's own checkpoint would have written at some index, and its own log provides
+everything after that. A member of an older release refuses the request for a copy, and the next
+member is tried.
 """
 
 from __future__ import annotations
@@ -54,32 +55,32 @@ from dqlite_py.replica.space import require_room
 from dqlite_py.replica.state_changes import StateChanges
 from dqlite_py.vfs.sums import ImageSums
 
-_COPY_S: Final = 600.0  # within which another member has copied a database for us
-_LEVEL_S: Final = 10.0  # for it to have the log that we have
+_COPY_S: Final = 600.0  # for another member to copy the database
+_LEVEL_S: Final = 10.0  # for the source to catch up with the requester's log
 _PIECE_S: Final = 15.0
 _RETRY_S: Final = 5.0
-_UNUSED_S: Final = 60.0  # a copy for a member that asks no more
-_LOOK_S: Final = 0.5  # whether the leadership has come back
-# What a member may end with that has found no whole file: no word of its file as it is today.
+_UNUSED_S: Final = 60.0  # an open copy is deleted after this long without a request
+_LOOK_S: Final = 0.5  # between checks whether this member has become leader again
+# These errors reveal nothing about the member's file. It may have stopped over its own damage.
 _SILENT: Final = (ConnectionLost, PeerUnreachable, RequestTimeout)
-_AGAIN_S: Final = 600.0  # what SQLite does not understand again so soon is no damage of the disk
+_AGAIN_S: Final = 600.0  # corruption that recurs this soon after a repair is not the disk's fault
 
 
 class CopiesForMembers:
-    """Serves one database of this member, as it is in its file, to another. Event loop only."""
+    """Serves copies of local databases to members that repair theirs. Event loop only."""
 
     def __init__(self, env: ReplicaEnv, databases: DatabaseSet, exporter: Exporter) -> None:
         self._env = env
         self._databases = databases
         self._exporter = exporter
-        self._open: dict[int, tuple[DatabaseCopy, float]] = {}  # and when it was last asked for
+        self._open: dict[int, tuple[DatabaseCopy, float]] = {}  # each with the time of its last use
         self._number = 0
 
     async def begin(self, payload: bytes) -> bytes:
-        """Copy a database as it is at an index from the given one on.
+        """Copy a database at the requested index or a later one, and return the copy's description.
 
-        Raises SnapshotDamaged if it is damaged here too, RequestTimeout if this member lacks more
-        of the log than it gets in a while.
+        Raises SnapshotDamaged if the local file is damaged too, or RequestTimeout if this member
+        does not reach the index in time.
         """
         creation_index, index = msgpack.unpackb(payload)
         try:
@@ -107,7 +108,7 @@ class CopiesForMembers:
         return packed
 
     async def piece(self, payload: bytes) -> bytes:
-        """Return the bytes of a copy from an offset on; none at its end, which closes it."""
+        """Return the chunk of a copy at an offset. At the end, close the copy and return no bytes."""
         number, offset = msgpack.unpackb(payload)
         if number not in self._open:
             raise PeerFailed(detail="the copy has been given up")
@@ -130,7 +131,7 @@ class CopiesForMembers:
 
 @dataclass(slots=True)
 class Received:
-    """Another member's database file at ``path``, as it was at ``base``."""
+    """Another member's database file, stored at ``path`` and complete up to ``base``."""
 
     path: str
     base: BaseIndex
@@ -138,7 +139,7 @@ class Received:
 
 
 class Healer:
-    """Replaces damaged database files. Event loop only."""
+    """Replaces damaged database files by copies from other members. Event loop only."""
 
     def __init__(
         self,
@@ -154,7 +155,6 @@ class Healer:
         driver: Driver,
         transport: PeerTransport,
     ) -> None:
-        """``disk`` has the database files; ``directory`` is for those that are on their way."""
         self._env = env
         self._raw = raw
         self._storage = storage
@@ -167,11 +167,15 @@ class Healer:
         self._driver = driver
         self._transport = transport
         self._directory = f"{env.directory}/{REPAIR_DIRECTORY}"
-        self._healed_s: dict[int, float] = {}  # by creation index
+        self._healed_s: dict[int, float] = {}  # the time of the last repair, by creation index
         self._handing_over = asyncio.Lock()
 
     def found(self, error: CorruptFile) -> bool:
-        """Take on what is wrong with a database file; return whether that is what it is."""
+        """Start repairing the database file that ``error`` names, unless a repair is running.
+
+        Returns False if a repair cannot help, because the path is not a database file or the same
+        corruption came back right after a repair. The caller must then treat the error as fatal.
+        """
         hosted = self._databases.with_file(error.path)
         if hosted is None:
             return False
@@ -194,9 +198,9 @@ class Healer:
         return True
 
     async def _lead_elsewhere(self, asked: set[int]) -> bool:
-        """Let another member lead, if this one does: one that is not among ``asked``, if possible.
+        """If this member leads, transfer leadership, preferably to a member not in ``tried``.
 
-        Return whether this member goes on although somebody was asked.
+        Returns True if a transfer was attempted and this member is still the leader.
         """
         async with self._handing_over:
             if self._raw.role is not Role.LEADER:
@@ -207,23 +211,23 @@ class Healer:
             return heard and self._raw.role is Role.LEADER
 
     async def _stay_behind(self, hosted: HostedDatabase) -> None:
-        """Give the leadership away whenever it comes back before another file is here.
+        """Transfer leadership whenever this member regains it before the repair has finished.
 
-        Each of the others gets it once: who gives it back may have damage as well.
+        Each other server is tried once, because one that hands leadership back may be damaged too.
         """
         asked = {self._raw.id}
         servers = self._membership.other_servers
         while hosted in self._databases.hosted and not asked.issuperset(servers()):
             if await self._lead_elsewhere(asked):
-                return  # writes wait for every attempt, and ``_heal`` makes one now and then
+                return  # each attempt blocks writes, and ``_repair`` retries periodically
             await asyncio.sleep(_LOOK_S)
 
     async def _heal(self, hosted: HostedDatabase, error: CorruptFile, size_bytes: int) -> None:
-        told, unsound = "", set[int]()  # members that have no whole file either
+        told, unsound = "", set[int]()  # members whose file is damaged too
         self._env.tasks.spawn(self._stay_behind(hosted))
         while hosted in self._databases.hosted:
             await self._lead_elsewhere(set())
-            # The leader last: no checkpoint runs while it copies, and its writes may have to wait.
+            # Try the leader last: it cannot checkpoint while it copies, which may block writes.
             servers = self._transport.peers() & self._membership.other_servers()
             others = sorted(servers, key=lambda one: one == self._raw.leader_id)
             refusals: list[DqliteError] = []
@@ -236,12 +240,12 @@ class Healer:
                         isinstance(refusal, RequestTimeout) and self._waits_for_us(member_id)
                     ):
                         unsound.add(member_id)
-                    elif not isinstance(refusal, _SILENT):  # it may have got another file since
+                    elif not isinstance(refusal, _SILENT):  # it may have been repaired since
                         unsound.discard(member_id)
                     continue
                 await self._replace(hosted, received)
                 return await self._clean_up(hosted)
-            if unsound.issuperset(others):  # they may have ended over it since
+            if unsound.issuperset(others):  # some of them may have stopped since
                 reason = (
                     f"{error.path} is damaged ({error.detail}), and no other server has a whole "
                     "one: restore the cluster from a snapshot (docs/recovery.md)"
@@ -259,18 +263,18 @@ class Healer:
         await when_space_allows(lambda: self._env.files.run(partial(self._remove, hosted)))
 
     def _waits_for_us(self, member_id: int) -> bool:
-        """Whether a member needs a snapshot that this leader can not make."""
+        """Return whether a member needs a snapshot that this damaged leader cannot make."""
         progress = self._raw.progress.get(member_id)
-        if progress is None or self._raw.role is not Role.LEADER:  # nobody else keeps it current
+        if progress is None or self._raw.role is not Role.LEADER:  # only a leader tracks progress
             return False
         return progress.match + 1 < self._storage.first_index()
 
-    # --- getting it -------------------------------------------------------------------------
+    # --- fetching the copy ------------------------------------------------------------------------
     async def _fetch(self, member_id: int, hosted: HostedDatabase, about_bytes: int) -> Received:
-        """Return another member's file of a database, checked; raise what came between."""
+        """Download a database file from a member and verify its SHA-256."""
         record, call = hosted.record, self._transport.call
         path = f"{self._directory}/{record.file_name}"
-        # First, for the other one would copy all of it, and again and again.
+        # Check the space first, or the source would copy the whole file on every futile attempt.
         await self._env.files.run(partial(self._prepare, path, about_bytes))
         question = msgpack.packb([record.creation_index, self._env.applied.index])
         answer = await call(member_id, "copy.begin", question, _COPY_S)
@@ -304,7 +308,7 @@ class Healer:
         self._env.file_disk.open(path, create=True).close()
 
     def _make_room(self, size_bytes: int) -> None:
-        """Give up damaged files that were kept, the oldest first, where a copy needs their room."""
+        """Delete retained damaged files, oldest first, until a copy of this size fits."""
         folder = self._databases.damaged_directory
         kept = self._env.file_disk.listdir(folder) if self._env.file_disk.exists(folder) else []
         while True:
@@ -318,7 +322,7 @@ class Healer:
                 return
 
     def _remove(self, hosted: HostedDatabase) -> None:
-        """Remove what has come for a database that is no more."""
+        """Delete what remains of a download for this database."""
         path = f"{self._directory}/{hosted.record.file_name}"
         if self._env.file_disk.exists(path):
             self._env.file_disk.unlink(path)
@@ -339,17 +343,17 @@ class Healer:
             file.fdatasync()
         self._env.file_disk.sync_dir(self._directory)
 
-    # --- putting it in place ----------------------------------------------------------------
+    # --- installing the copy ----------------------------------------------------------------------
     async def _replace(self, hosted: HostedDatabase, received: Received) -> None:
-        """Go on with the file that came, and with what the log has since.
+        """Replace the damaged file by the downloaded one, and replay the log into it.
 
-        To the log the file is one into which a checkpoint has just been written. So a crash at any
-        moment leaves what a crash in a checkpoint leaves.
+        For the log, the new file looks like the result of a local checkpoint. A crash at any moment
+        is therefore recovered like a crash during a checkpoint.
         """
         await self._env.applied.wait(received.base.index)
         async with self._checkpointer.lock, self._env.applied.lock:
             if hosted not in self._databases.hosted:
-                return  # dropped, or a snapshot has replaced everything
+                return  # the database was dropped, or a snapshot has replaced it
             await self._driver.make_commit_durable(self._env.applied.index)
             self._leadership.replacing(hosted)
             await hosted.rolled_back()
@@ -360,7 +364,7 @@ class Healer:
                 hosted, received.path, received.base, received.image.sums, stamp
             )
             await self._applier.bring_up(fresh, hosted.damage.kept_from)
-            # What this member has proposed, if it leads, was made on the state before.
+            # Any proposals of this member were executed on the old file, so wait for them.
             await self._changes.open(fresh, self._raw.last_index)
             self._healed_s[hosted.record.creation_index] = self._env.clock.now_s()
         self._env.counters.healed_databases += 1

@@ -1,8 +1,9 @@
-"""One database on one replica: its file, its threads, and where it stands in the log.
+"""One database on one replica: its file, its threads and its position in the log.
 
-The writer worker is the only thread that changes the virtual WAL, so a batch, an injection and a
-rollback can never overlap. ``speculation`` lists what this member executed as leader and proposed
-under exactly that (term, index); an entry found at its head needs no injection (rule 1).
+Only the writer thread changes the virtual WAL, so executing a batch, injecting frames and rolling
+back never overlap. ``speculation`` lists the batches that this member executed as leader, each with
+the term and index of its proposal. A committed entry that matches the first of them needs no
+injection (invariant "exact prefix").
 """
 
 from __future__ import annotations
@@ -43,18 +44,18 @@ from dqlite_py.sqlite.readers import Stop
 from dqlite_py.vfs import frames
 
 T = TypeVar("T")
-NEVER = 1 << 62  # an index that no log reaches
+NEVER = 1 << 62  # higher than any log index
 _ROLLBACK_RETRY_S = 0.002
 _FREE_WAL_TRIES = 250
 _FREE_WAL_S = 0.05
-_SUSPENSION_S = 1.0  # of tenants' reads, so that a checkpoint can complete
+_SUSPENSION_S = 1.0  # how long tenants' reads pause so that a checkpoint can complete
 _DIGEST_CHUNK_BYTES = 1 << 20
-UNSAVED_SUMS_MAX = 65_536  # of pages, some megabytes, while all of a file's are learned
+UNSAVED_SUMS_MAX = 65_536  # a few megabytes, while a file gets its first checksums
 
 
 @dataclass(slots=True)
 class Request:
-    """A command that waits to be executed."""
+    """A queued write command, with the promise for its result and its deadline."""
 
     command: Any
     size_bytes: int
@@ -63,41 +64,42 @@ class Request:
 
 
 def _nothing() -> None:
-    """A job behind which all earlier ones of its worker are done."""
+    """Do nothing. When this job has run, all earlier jobs of its worker have finished."""
 
 
 def _nobody(_batch: Speculation) -> None:
-    """Answers a batch for which nobody waits."""
+    """Do nothing: the default commit callback of a batch."""
 
 
 @dataclass(slots=True, eq=False)
 class Speculation:
-    """A batch executed here and proposed, not yet known to be committed."""
+    """A batch that this leader has executed and proposed, but that is not yet committed."""
 
     term: int
     index: int
     position: Position
     note: bytes
     number: int
-    requests: list[Request] = field(default_factory=list)  # whom its commitment answers
+    requests: list[Request] = field(default_factory=list)  # resolved when the batch commits
     results: list[Any] = field(default_factory=list)
-    committed: Callable[[Speculation], None] = _nobody  # answers, once readers may see it
+    committed: Callable[[Speculation], None] = _nobody  # resolves the requests
     answered: bool = False
 
 
 @dataclass(slots=True)
 class Damage:
-    """What is wrong with a database's file, until another one takes its place."""
+    """The known damage to a database file, recorded until the file is replaced."""
 
-    pages: set[int] = field(default_factory=set)  # 0 among them: not known which
-    kept_from: int = NEVER  # where in the log the other file may go on
-    lost: CorruptFile | None = None  # why there is no file at all
-    missed: CorruptFile | None = None  # what the replay did not find; the log may have it later on
-    stays: bool = False  # nobody has a whole file
+    pages: set[int] = field(default_factory=set)  # 0 stands for an unknown page
+    kept_from: int = NEVER  # the replacement file is replayed from this index
+    lost: CorruptFile | None = None  # set if the file is missing or cannot be used
+    # A page that a delta needed during replay was wrong. A later entry may still overwrite it.
+    missed: CorruptFile | None = None
+    stays: bool = False  # no other member has an intact file
 
 
 class HostedDatabase:
-    """A database, its worker threads and its place in the log. Event loop only."""
+    """One database with its worker threads and its position in the log. Event loop only."""
 
     def __init__(
         self,
@@ -113,42 +115,47 @@ class HostedDatabase:
         filled: dict[int, HostedDatabase],
         heals: Callable[[CorruptFile], bool],
     ) -> None:
-        """It puts itself into ``filled``, by creation index, whenever its virtual WAL grows.
-        ``heals`` is asked whether a damaged file will be replaced."""
+        """The database adds itself to ``nonempty_wals`` whenever its virtual WAL grows.
+
+        ``try_repair`` starts the repair of a damaged file, and returns whether one is possible.
+        """
         self.record, self.db, self.machine = record, database, machine
         self._sums_file, self._filled, self._heals = sums_file, filled, heals
         self.undo, self.base, self.last_frames = undo, base.index, base.last_frames
-        self.last_note = self.base_note = base.note  # of that entry; empty if nobody knows
-        self.recorded = base.index  # in the base file; of the thread that checkpoints
-        # Of the newest batch that readers can see here, committed or not; never ahead of them.
+        self.last_note = self.base_note = base.note  # of the last write; may be empty
+        self.recorded = base.index  # the value in the base file; used by the checkpoint thread
+        # The newest write that local readers can see, committed or not. It is updated after the
+        # pages become visible.
         self.newest_frames = base.last_frames
-        self.base_frames = base.last_frames  # the last frame entry that the file itself holds
-        self._first_unsaved = 0  # the first frame entry that it lacks, or one before that
-        self._in_parts: list[tuple[int, int]] = []  # first and last entry of those it lacks
-        # Where in the log the parts are of a transaction whose last part has not come.
+        self.base_frames = base.last_frames  # the last write that the database file contains
+        self._first_unsaved = 0  # at or before the first write that the file lacks
+        self._in_parts: list[tuple[int, int]] = []  # first and last index of each transaction
+        # The log indexes of the parts of an incomplete multi-part transaction; None if there is
+        # none.
         self.unfinished: list[int] | None = None
-        self.unfinished_at_base: list[int] = []  # when a checkpoint last took a base
-        self.received: ReceivedParts | None = None  # which the log does not have
+        self.unfinished_at_base: list[int] = []  # the same, when the last checkpoint began
+        self.received: ReceivedParts | None = None  # parts that precede the log
         self.speculation: deque[Speculation] = deque()
         self.damage, self._limits = Damage(), limits
-        self._decided = asyncio.Event()  # whether another file takes its place
+        self._decided = asyncio.Event()  # set when a repair has succeeded or failed
         self.sql_open = self._wanted = False
         self._waking: asyncio.Future[None] | None = None
-        self._freeing: asyncio.Future[bool] | None = None  # behind a batch that is executing
+        self._freeing: asyncio.Future[bool] | None = None  # may be queued behind a batch
         self.writer: Worker = workers.serial(f"{record.name}-writer")
         self.checkpointer: Worker = FailStopWorker(workers.serial(f"{record.name}-checkpoint"))
         self._make_readers(workers)
         self._tenants_suspended: asyncio.TimerHandle | None = None
-        # A place for each thread that may read now; nobody does where memory follows the tables.
+        # One slot for each read on a caller's thread. The primary database allows no such reads.
         self._direct = [] if machine.remembers else list(range(limits.direct_readers))
-        # Batches are numbered before they execute; a gated read waits for the number it saw.
+        # Each batch gets a number before it executes. ``read_committed`` waits until the newest
+        # batch that it may have seen has finished.
         self.batch_number = self.finished_number = self.rollback_count = 0
         self._number_waiters: list[tuple[int, asyncio.Future[bool]]] = []
         self._rolling: asyncio.Future[None] | None = None
-        self.rolling_back = False  # a rollback has been ordered and has not finished
+        self.rolling_back = False  # a rollback has been requested and has not finished
 
     def _make_readers(self, workers: Workers) -> None:
-        """Make the reader threads. SQL on the primary database has its own, apart from etcd's."""
+        """Create the reader threads. On the primary database, SQL and etcd have separate pools."""
 
         def pool(role: str, size: int) -> list[Worker]:
             return [workers.serial(f"{self.record.name}-{role}-{n}") for n in range(size)]
@@ -159,24 +166,26 @@ class HostedDatabase:
             self._readers = own + for_sql
             self._turns, self._tenant_turns = ReadTurns(own), ReadTurns(for_sql)
         else:
-            self._readers = pool("reader", size + 1)  # one user gets all but one
+            self._readers = pool("reader", size + 1)  # one user may occupy all but one
             self._turns = self._tenant_turns = ReadTurns(self._readers)
 
     def status(self) -> DatabaseStatus:
-        """Return what clients may know of it."""
+        """Return the database's name, size, quota and last write index."""
         record = self.record
         return DatabaseStatus(record.name, self.db.size_bytes, record.quota_bytes, self.last_frames)
 
     def set_quota(self, quota_bytes: int) -> None:
-        """Let the database have another size from now on."""
+        """Set the size quota in the database's record and in its state machine."""
         self.record = replace(self.record, quota_bytes=quota_bytes)
         self.machine.quota_changed(quota_bytes)
 
     # --- following the log ------------------------------------------------------------------
     def check(self, index: int, entry: FramesEntry, entry_term: int, previous: int) -> None:
-        """Verify that ``entry`` belongs right after the frames of entry ``previous``.
+        """Verify that ``entry`` was produced in ``entry_term``, on top of the write at
+        ``previous``.
 
-        Raises InvariantBroken: a page image on another prefix would corrupt the file.
+        Raises InvariantBroken otherwise, because page images on another prefix would corrupt the
+        file.
         """
         if entry.term != entry_term or entry.previous != previous:
             raise InvariantBroken(
@@ -186,9 +195,10 @@ class HostedDatabase:
             )
 
     async def inject(self, batches: Sequence[tuple[int, FramesEntry]]) -> None:
-        """Make committed page images visible, in order; speculation must be gone.
+        """Append committed page images to the virtual WAL, in order, and make them visible.
 
-        If a transaction is unfinished, this is its end, and all before it are in place.
+        Any speculation must have been rolled back. If a multi-part transaction is incomplete, this
+        must be its last part, and all earlier parts must have been injected.
         """
         assert not self.speculation
         assert not self.rolling_back
@@ -207,14 +217,17 @@ class HostedDatabase:
         self.last_note = batches[-1][1].note
 
     def _lack(self, error: CorruptFile) -> None:
-        """The file does not have a page on which a delta rests: another one must come (rule 25)."""
+        """Handle a delta whose base page is damaged: the file needs repair.
+
+        See invariant "exact delta base".
+        """
         if not self.sql_open:
             self.damage.missed = self.damage.missed or error
         elif not self._heals(error):
             raise error
 
     def _note_first(self, index: int) -> None:
-        """Frames have come with the entry at ``index``, perhaps as the end of several."""
+        """Track the first entry that the file lacks, after a transaction ended at ``index``."""
         unfinished, self.unfinished = self.unfinished, None
         if unfinished:
             self._in_parts.append((unfinished[0], index))
@@ -223,32 +236,32 @@ class HostedDatabase:
             self._first_unsaved = index
 
     async def inject_ahead(self, part: bytes) -> None:
-        """Put pages of the unfinished transaction in place, where nobody sees them."""
+        """Inject one part of an incomplete transaction. Readers cannot see its pages yet."""
         await self.writer.run(lambda: self.db.inject_ahead(frames.decode(part)))
         self._filled[self.record.creation_index] = self
 
     async def forget_unfinished(self) -> None:
-        """The last part of the unfinished transaction, if there is one, will never come."""
+        """Discard the parts of an incomplete transaction, if any, because it was aborted."""
         if self.unfinished is not None:
             self.unfinished = None
             if self.db.batches_ahead:
                 await self.writer.run(self.db.forget_ahead)
 
     def store_sums(self, base: BaseIndex) -> None:
-        """(checkpoint thread) Make durable what pages sum up to in the file, now at ``base``."""
+        """(checkpoint thread) Durably store the page checksums of the file, which is at ``base``."""
         sums = self.db.sums
         self._sums_file.store(base, sums.sums, sums.unsaved)
         sums.unsaved.clear()
 
     def saved(self, base: BaseIndex) -> None:
-        """The file holds everything up to ``base``, durably."""
+        """Record that the database file is durably complete up to ``base``."""
         self.base, self.base_frames, self.base_note = base.index, base.last_frames, base.note
         self._in_parts = [one for one in self._in_parts if one[1] > base.index]
-        # Or later, if frames have come since; but parts may lie before a base that lacks them.
+        # A multi-part transaction that the file lacks may have begun before the base.
         self._first_unsaved = min([base.index + 1, *(first for first, _ in self._in_parts)])
 
     def passed_over(self, index: int, entry: FramesEntry) -> None:
-        """The file has these frames already; it may not know their note."""
+        """Skip an entry that the file already contains, but record its metadata if that is needed."""
         if index == self.base_frames:
             self.base_note = entry.note
             if index == self.last_frames:
@@ -256,19 +269,22 @@ class HostedDatabase:
 
     @property
     def needs_log_from(self) -> int:
-        """The first index of the log without which the file would be incomplete."""
+        """The first log index that this database still needs for a replay or a repair."""
         first = NEVER if self.last_frames == self.base_frames else self._first_unsaved
         first = min(first, self.damage.kept_from)
         return min(first, self.unfinished[0]) if self.unfinished else first
 
     def speculate(self, batch: Speculation) -> None:
-        """A batch that was executed here has been proposed."""
+        """Record a batch that this member has executed and just proposed."""
         self._filled[self.record.creation_index] = self
         self.speculation.append(batch)
         self.newest_frames = batch.index
 
     def take_speculated(self, term: int, index: int) -> Speculation | None:
-        """Take out the batch that the committed entry is, if it was executed here."""
+        """Mark the oldest speculative batch as committed and return it, if it is (term, index).
+
+        Returns None if the committed entry is not that batch.
+        """
         if not self.speculation:
             return None
         head = self.speculation[0]
@@ -281,7 +297,7 @@ class HostedDatabase:
         return head
 
     async def open_sql(self) -> None:
-        """Leave replay: every frame up to the durable commit index is in place."""
+        """Allow SQL, now that all frames up to the durable commit index have been replayed."""
         if self.damage.missed is not None and self.db.lacks_pages():
             self.damage.lost = self.damage.lost or self.damage.missed
         if self.damage.lost is not None:
@@ -293,43 +309,43 @@ class HostedDatabase:
         self.sql_open = True
 
     async def wake(self) -> None:
-        """Open the connections if the database does without them so far."""
+        """Open the database's SQLite connections if they were closed while it was idle."""
         if self.damage.lost is not None:
             raise self.damage.lost
         self._wanted = True
         if self.db.dormant:
-            # One job for all who ask: thousands would fill the writer's queue, and a batch that
-            # finds no place there stops the replica.
+            # All callers share one job. Thousands of jobs would fill the writer's queue, and a
+            # batch that cannot be queued stops the replica.
             if self._waking is None or self._waking.done():
                 self._waking = self.writer.run(self.db.wake)
-                # Whoever asked may have given up; the next one meets the same error.
+                # Retrieve the error, as the caller may be cancelled. The next caller gets it again.
                 self._waking.add_done_callback(lambda done: done.cancelled() or done.exception())
             await asyncio.shield(self._waking)
 
     async def rest(self) -> None:
-        """Close the connections if nobody has wanted one since the last call.
+        """Close the SQLite connections if the database has been idle since the previous call.
 
-        Only where memory does not follow the tables, and while no checkpoint runs.
+        The primary database is never closed. No checkpoint may be running.
         """
         wanted, self._wanted = self._wanted or bool(self.speculation), False
-        # Behind a user's statement this would hold up the checkpoints of all databases.
+        # Waiting behind a user's statement would delay the checkpoints of all databases.
         wanted = wanted or self.batch_number > self.finished_number or self.db.held
         if not (wanted or self.machine.remembers or self.db.dormant or self._rolling):
             await self.writer.run(self.db.rest)
 
     @property
     def needs_checkpoint(self) -> bool:
-        """Whether the log or memory holds pages that the file lacks, or could do without."""
+        """Whether the file lacks committed writes, or the virtual WAL holds memory."""
         return self.last_frames != self.base_frames or self.db.wal_bytes > 0
 
     # --- rollback ---------------------------------------------------------------------------
     async def rolled_back(self) -> None:
-        """Return when no rollback is under way."""
+        """Wait until no rollback is in progress."""
         while self._rolling is not None:
             await asyncio.shield(self._rolling)
 
     def begin_rollback(self) -> None:
-        """Forget speculation at once; ``finish_rollback`` must be run by an owned task."""
+        """Discard the speculative batches. The caller must then run ``finish_rollback`` in a task."""
         assert self._rolling is None
         self._rolling = asyncio.get_running_loop().create_future()
         self.rolling_back = True
@@ -337,10 +353,10 @@ class HostedDatabase:
         self.newest_frames = self.last_frames
 
     async def finish_rollback(self) -> None:
-        """Return the virtual WAL to the committed position, then let injection go on.
+        """Reset the virtual WAL to the committed position, so that injection can continue.
 
-        Queued behind a batch that may be executing. Readers on the speculative state are
-        interrupted; until the last has gone the rollback is tried again.
+        The job queues behind any executing batch. Readers of the speculative state are interrupted,
+        and the rollback is retried until all of them have ended.
         """
         rolling = self._rolling
         assert rolling is not None
@@ -350,7 +366,7 @@ class HostedDatabase:
             except ReadersBusy:
                 await asyncio.sleep(_ROLLBACK_RETRY_S)
                 continue
-            except CorruptFile as error:  # it is rolled back, and can not be opened
+            except CorruptFile as error:  # the rollback succeeded, but reopening failed
                 if not self._heals(error):
                     raise
             break
@@ -364,10 +380,11 @@ class HostedDatabase:
                 waiter.set_result(False)
 
     async def replaced(self, error: CorruptFile, within_s: float = 0.0) -> None:
-        """Raise ReadInterrupted once another file is here, for whoever has met a damaged page.
+        """Wait for the repair of the damage that a reader found. This method always raises.
 
-        Raises ``error`` if there will be none, RequestTimeout if it takes longer than
-        ``within_s``, or else than a request may take.
+        It raises ReadInterrupted when the file has been replaced, so that the reader retries, and
+        ``error`` if no repair is possible. It raises RequestTimeout after ``within_s``, which
+        defaults to the request timeout.
         """
         if not self._heals(error):
             raise error
@@ -379,13 +396,13 @@ class HostedDatabase:
         raise error if self.damage.stays else ReadInterrupted
 
     def stays_damaged(self) -> None:
-        """Tell all who need the damaged page that nobody has a whole file."""
+        """Fail all readers that wait for a repair, because no member has an intact file."""
         self.damage.stays = True
         self._decided.set()
 
     # --- reading ----------------------------------------------------------------------------
     def finished(self, number: int) -> None:
-        """All batches up to ``number`` are committed or changed nothing."""
+        """Record that all batches up to ``number`` have committed or changed nothing."""
         if number <= self.finished_number:
             return
         self.finished_number = number
@@ -399,10 +416,11 @@ class HostedDatabase:
             self._number_waiters = keep
 
     async def read(self, query: Callable[[Session], T]) -> T:
-        """Run ``query`` in a read transaction on a reader thread; repeated if interrupted.
+        """Run ``query`` in a read transaction on a reader thread, and retry it if it is
+        interrupted.
 
-        Raises ReadInterrupted once the database is closed here, ReadOvertaken if it is interrupted
-        too often.
+        Raises ReadInterrupted if the database is closed, or ReadOvertaken after too many
+        interruptions.
         """
         attempts = Attempts()
 
@@ -424,11 +442,14 @@ class HostedDatabase:
                 await asyncio.sleep(_ROLLBACK_RETRY_S)
 
     async def read_gated(self, query: Callable[[Session], T]) -> T:
-        """Run ``query``; return once every batch it can have seen is committed (rule 4)."""
+        """Run ``query``, and return its result once every batch that it may have seen is committed.
+
+        See invariant "respond after commit".
+        """
         return (await self.read_versioned(query))[0]
 
     async def read_versioned(self, query: Callable[[Session], T]) -> tuple[T, int]:
-        """Like ``read_gated``; return also the index of the newest entry it saw for certain."""
+        """Like ``read_committed``, but also return the newest index that the query certainly saw."""
         attempts = Attempts()
         while True:
             await self.rolled_back()
@@ -440,7 +461,7 @@ class HostedDatabase:
 
             def job(stop: Stop, seen: list[int] = seen, newest: list[int] = newest) -> T:
                 attempts.begin(stop)
-                newest.append(self.newest_frames)  # before the snapshot: it has this, or more
+                newest.append(self.newest_frames)  # the snapshot includes this
                 return self.db.read(query, lambda: seen.append(self.batch_number), stop)
 
             try:
@@ -468,10 +489,10 @@ class HostedDatabase:
         return self._tenant_turns.run(as_tenant)
 
     def _must_tenant_yield(self, wal_bytes_at_start: int) -> bool:
-        """(reader) Tell whether a tenant's query has to release its snapshot.
+        """(reader) Return whether a tenant's query must release its snapshot.
 
-        On the primary database it does so long before the pages that it retains make etcd's writes
-        wait.
+        On the primary database it must do so long before the pages that it pins would block etcd's
+        writes.
         """
         if self._tenants_suspended is not None:
             return True
@@ -482,7 +503,7 @@ class HostedDatabase:
         return has_grown and 2 * wal_bytes >= limits.checkpoint_hard_bytes
 
     def suspend_tenant_reads(self) -> None:
-        """Interrupt tenants' queries and start none for a moment, so a checkpoint can complete."""
+        """Interrupt tenants' queries and briefly admit none, so that a checkpoint can complete."""
         if self._tenants_suspended is not None:
             self._tenants_suspended.cancel()
         loop = asyncio.get_running_loop()
@@ -499,10 +520,11 @@ class HostedDatabase:
         return await waiter
 
     def read_directly(self, query: Callable[[Session], T | None]) -> T | None:
-        """(any thread) Run ``query``, one statement, at once; None if ``read`` has to see to it.
+        """(any thread) Run a one-statement query on the calling thread, as a fast path.
 
-        It has while anything that this one saw may not be committed (rule 4), while the database
-        rests or is rolled back, and for more than ``direct_readers`` at once.
+        Returns None if the caller must use ``read`` instead: the query may have seen uncommitted
+        data, the connections are closed, a rollback is running, or ``max_caller_thread_readers``
+        reads are already running.
         """
         if not self.sql_open or self.db.dormant or not self._direct:
             return None
@@ -510,45 +532,47 @@ class HostedDatabase:
         rollbacks = self.rollback_count
         places: list[int] = []
         try:
-            # Another thread may have taken the last one. One call, as in ``ReaderPool.read``.
+            # Another thread may have taken the last slot. The single call cannot be interrupted
+            # halfway; see ``ReaderPool.read``.
             places.extend(map(list.pop, (self._direct,)))
             result = self.db.read_statement(query)
         except (IndexError, ReadInterrupted, TooManyRequests):
             return None
         finally:
             self._direct += places
-        # The event loop goes on meanwhile. It counts a batch before that runs, and a rollback
-        # before it says that the batches are finished; so we look in the opposite order.
+        # The event loop runs concurrently. It counts a batch before executing it, and counts a
+        # rollback before marking its batches finished, so read these in the opposite order.
         finished = self.batch_number <= self.finished_number and self._rolling is None
         return result if finished and rollbacks == self.rollback_count else None
 
     def read_now(self, query: Callable[[Session], T]) -> tuple[T, int] | None:
-        """Run ``query``, one short statement, on the event loop; None if ``read`` has to see to it.
+        """Run a short one-statement query on the event loop, as a fast path.
 
-        It has while anything that this one could see may not be committed (rule 4), and while the
-        database rests or is rolled back. The number is that of the newest entry that it saw for
-        certain.
+        Returns the result and the newest index that the query certainly saw. Returns None if the
+        caller must use ``read`` instead: uncommitted data is visible, the connections are closed,
+        or a rollback is running.
         """
         settled = self.batch_number <= self.finished_number and self._rolling is None
         if not settled or not self.sql_open or self.db.dormant:
             return None
         self._wanted = True
-        newest = self.newest_frames  # before the snapshot: it has this, or more
+        newest = self.newest_frames  # the snapshot includes this
         try:
             return self.db.read_now(query, is_one_statement=True), newest
         except ReadInterrupted:
             return None
-        except CorruptFile as error:  # whoever waits has its answer from another file
+        # The caller falls back to ``read``, which waits for the repair.
+        except CorruptFile as error:
             if not self._heals(error):
                 raise
             return None
 
     async def free_wal(self, *, interrupt_after_s: float, insist: bool) -> None:
-        """After a complete checkpoint: free the memory of what the file has, if no reader needs it.
+        """After a complete checkpoint, free the memory of the checkpointed pages.
 
-        Under permanently overlapping readers new reads wait a moment (rule 7), and those over
-        age are interrupted. If some stay, the WAL is left for the next checkpoint, or, to
-        ``insist``, waited for.
+        Overlapping readers could prevent that forever, so new reads are paused briefly and readers
+        older than ``interrupt_after_s`` are interrupted. If readers remain, the WAL is left for the
+        next checkpoint; with ``insist``, the attempt is repeated for a while.
         """
         if await self._has_freed_wal():
             return
@@ -563,16 +587,17 @@ class HostedDatabase:
             self.db.resume_readers()
 
     async def _has_freed_wal(self) -> bool:
-        """Try it; True also if it is not readers that are in the way.
+        """Try to free the WAL. Return False only if readers prevent it.
 
-        Then it is the writer, which does the same before each batch.
+        If the writer is busy, this returns True, because the writer frees the WAL before each
+        batch.
         """
         database = self.db
         if self._rolling is not None or database.held or database.batches_ahead:
             return True
         if not database.saved_bytes:
             return True
-        if self._freeing is not None and self._freeing.done():  # long ago, behind a batch
+        if self._freeing is not None and self._freeing.done():  # an earlier attempt finished late
             self._freeing.result()
             self._freeing = None
         if self._freeing is None:
@@ -584,14 +609,15 @@ class HostedDatabase:
         return not (database.saved_bytes and database.reads_under_way)
 
     async def read_problems(self) -> list[str]:
-        """Return what SQLite's integrity check complains about."""
+        """Run SQLite's integrity check and return the problems that it reports."""
         await self.wake()
         return await self._turns.run(lambda _stop: self.db.read(database_problems))
 
     async def check_pages(self, first: int, count: int) -> int:
-        """Look at pages of the file, see ``Database.check_pages``; no checkpoint may run meanwhile.
+        """Verify the checksums of ``count`` pages from ``first``; return how many were checked.
 
-        What has been learned is made durable now and then, and when the last page has been seen.
+        No checkpoint may run meanwhile. Checksums computed for pages that had none are stored
+        periodically, and at the end of the file.
         """
 
         def job() -> int:
@@ -604,7 +630,7 @@ class HostedDatabase:
         return await self.checkpointer.run(job)
 
     async def image_digest(self) -> tuple[bytes, int]:
-        """Return the SHA-256 and length of the main file; no checkpoint may run meanwhile."""
+        """Return the SHA-256 and size of the database file. No checkpoint may run meanwhile."""
 
         def job() -> tuple[bytes, int]:
             digest = sha256()
@@ -613,9 +639,9 @@ class HostedDatabase:
 
         return await self.checkpointer.run(job)
 
-    # --- the end ----------------------------------------------------------------------------
+    # --- closing ----------------------------------------------------------------------------------
     async def close(self) -> None:
-        """Close all connections and stop the threads; writes nothing."""
+        """Close all connections and stop the threads, without writing anything."""
         self.sql_open = False
         self._turns.close()
         self._tenant_turns.close()
@@ -626,7 +652,7 @@ class HostedDatabase:
                 await asyncio.sleep(_ROLLBACK_RETRY_S)
                 continue
             break
-        # A base may still be on its way to the disk, though nobody waits for it.
+        # A base file may still be being written for a caller that was cancelled.
         await self.checkpointer.run_short(_nothing)
         for worker in (self.writer, self.checkpointer, *self._readers):
             worker.close()

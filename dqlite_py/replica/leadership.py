@@ -1,9 +1,9 @@
-"""When this member may execute, and what happens when it no longer may (rule 1).
+"""Starting and stopping the write pipelines as this member gains and loses leadership.
 
-Executing starts once the no-op of the member's own term is committed and applied: only then is
-everything that earlier leaders may have committed in place. It stops at once when the role or the
-term moves; what was speculated is rolled back before anything else is injected. Each database has
-its own pipeline, and what went wrong with the speculation of one does not concern the others.
+Execution starts when the no-op of the member's own term is committed and applied, because only then
+is everything from earlier terms in place (invariant "exact prefix"). It stops as soon as the role
+or the term changes, and speculation is rolled back before any other entry is injected. Each
+database has its own pipeline, so a failed speculation affects only that database.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from dqlite_py.sqlite.database import Database
 
 
 class _Seat:
-    """One database, and what writes to it while this member leads."""
+    """A database and its write pipeline."""
 
     __slots__ = ("hosted", "pipeline", "start_index")
 
     def __init__(self, hosted: HostedDatabase, pipeline: Pipeline) -> None:
         self.hosted = hosted
         self.pipeline = pipeline
-        self.start_index = 0  # nothing may be executed before this index is applied
+        self.start_index = 0  # the pipeline may start once this index is applied
 
 
 class Leadership:
-    """Follows the core's role and runs the pipelines accordingly. Event loop only."""
+    """Follows the Raft role, and runs each database's pipeline while leading. Event loop only."""
 
     def __init__(
         self,
@@ -63,31 +63,31 @@ class Leadership:
         self._transaction_bytes = env.limits.entry_frames_bytes_max
         self.deltas_gate = FormatGate(env.limits.deltas_after_s)
         self.stamper = driver.stamper
-        self._joining_index = 0  # of the last addition of a member that was proposed in this term
-        self.pipeline: Pipeline | None = None  # the primary database's
+        self._joining_index = 0  # the last addition of a member proposed in this term
+        self.pipeline: Pipeline | None = None
         self._seats: dict[int, _Seat] = {}  # by creation index
-        self.resting: dict[int, _Seat] = {}  # those whose pipeline does not execute
+        self.resting: dict[int, _Seat] = {}  # the slots whose pipeline is not running
         self._listeners: list[LeadershipListener] = []
         self._gates: ExitStack | None = None  # see ``gating_new_databases``
-        self.term = 0  # in which this member may propose: its no-op is applied; else 0
-        self.serving = False  # whether this member executes writes now
-        self._creating = 0  # term in which the primary's creation was proposed
+        self.term = 0  # the term in which this member leads and has applied its no-op; else 0
+        self.serving = False  # whether the primary database accepts writes here
+        self._creating = 0  # the term in which this member proposed the primary database
         self._seen = (0, 0)
         self._next_move: asyncio.Future[None] | None = None
         self.changes_seen = 0
 
     def transaction_bytes(self) -> int:
-        """Return how many bytes of pages a transaction of a client's database may change."""
+        """Return how many bytes of pages a transaction in a user database may change."""
         return self._transaction_bytes
 
     def deltas(self) -> bool:
-        """Whether pages may be logged as deltas now (rule 25)."""
+        """Return whether all members accept pages that are logged as deltas."""
         return self.deltas_gate.is_open
 
     def versions_changed(self) -> None:
-        """Look anew at what all members can read; to be called every tick, and when one is added.
+        """Recompute which log formats all members support. Call it each tick and on member changes.
 
-        An upgrade may be taken back for a while: until then no leader logs deltas or stamps.
+        No leader logs deltas or stamps during the downgrade window that follows an upgrade.
         """
         limits, neighbours = self._env.limits, self._neighbours
         version = neighbours.spoken_by_all()
@@ -103,7 +103,7 @@ class Leadership:
             all_read=limits.deltas and version >= FeatureVersion.PAGE_DELTAS,
             has_older=neighbours.has_older_than(FeatureVersion.PAGE_DELTAS),
         )
-        # Recovery needs stamps most while a member is down, so the log may vouch for that member.
+        # Stamps matter most while a member is down, so earlier stamps count as proof of support.
         all_read = version >= FeatureVersion.WALL_CLOCKS or self.stamper.covers_members
         self.stamper.gate.update(
             now_s,
@@ -117,23 +117,23 @@ class Leadership:
         self.versions_changed()
 
     def expire(self) -> None:
-        """Answer those whose commands waited too long; to be called every tick."""
+        """Update the format gates, and fail queued commands whose deadline has passed."""
         self.versions_changed()
         for seat in list(self._seats.values()):
             seat.pipeline.expire()
 
     def pump(self) -> None:
-        """Batches that were held back may run."""
+        """Let every pipeline run the batches that it held back, for example for WAL capacity."""
         for seat in list(self._seats.values()):
             seat.pipeline.pump()
 
     def pipeline_of(self, hosted: HostedDatabase) -> Pipeline | None:
-        """Return what writes to ``hosted`` on a leader; None before it is open."""
+        """Return the write pipeline of ``hosted``, or None if the database is not open."""
         seat = self._seats.get(hosted.record.creation_index)
         return None if seat is None or seat.hosted is not hosted else seat.pipeline
 
     def close_gate(self, hosted: HostedDatabase) -> Callable[[], None]:
-        """Stop admitting batches for ``hosted``; return what admits them again."""
+        """Stop admitting batches for ``hosted``, and return the function that admits them again."""
         pipeline = self.pipeline_of(hosted)
         if pipeline is None:
             return _nothing
@@ -142,9 +142,9 @@ class Leadership:
 
     @contextmanager
     def gating_new_databases(self) -> Iterator[ExitStack]:
-        """Close the gate of each database that is hosted within the block, until the block ends.
+        """Close the gate of each database that is attached within the block, until the block ends.
 
-        The caller may add other gates to the stack that is yielded. Does not nest.
+        The caller may add other gates to the yielded stack. Blocks must not be nested.
         """
         assert self._gates is None
         with ExitStack() as self._gates:
@@ -154,9 +154,9 @@ class Leadership:
                 self._gates = None
 
     def host(self, hosted: HostedDatabase, start_index: int = 0) -> None:
-        """A database is open for SQL here (again): it was created, opened or replaced.
+        """Create the pipeline of a database that has just been opened for SQL.
 
-        Nothing is executed in it before ``start_index`` is applied.
+        The pipeline executes nothing until ``start_index`` is applied.
         """
         pipeline = Pipeline(
             self._env,
@@ -181,7 +181,7 @@ class Leadership:
         self.check()
 
     def unhost(self) -> None:
-        """All databases are about to be replaced."""
+        """Stop and discard all pipelines, because a snapshot is about to replace the databases."""
         self.stop()
         self._seats.clear()
         self.resting.clear()
@@ -190,7 +190,7 @@ class Leadership:
         self._databases.primary_open.clear()
 
     def replacing(self, hosted: HostedDatabase) -> None:
-        """Another file is about to take the place of a database's."""
+        """Stop and discard the pipeline of a database whose file is about to be replaced."""
         self.dropped(hosted)
         if hosted is self._databases.primary:
             self.pipeline = None
@@ -198,20 +198,22 @@ class Leadership:
             self._databases.primary_open.clear()
 
     def dropped(self, hosted: HostedDatabase) -> None:
-        """One database, not the primary, is no more."""
+        """Stop and discard the pipeline of a dropped database."""
         seat = self._seats.pop(hosted.record.creation_index, None)
         self.resting.pop(hosted.record.creation_index, None)
-        if seat is not None:  # else it was dropped in replay, before it was ever open
+        if seat is not None:  # a database that is dropped during replay has no pipeline
             self._halt(seat)
 
     def add_listener(self, listener: LeadershipListener) -> None:
-        """Subscribe; told at once if this member serves already."""
+        """Add a leadership listener. It is notified immediately if this member is already serving."""
         self._listeners.append(listener)
         if self.serving:
             listener.leadership_started(self.term)
 
     def next_move(self) -> asyncio.Future[None]:
-        """Return a future, the same for all who ask, that is done when leadership moves."""
+        """Return a shared future that completes at the next change of leader, term or serving
+        state.
+        """
         if self._next_move is None:
             self._next_move = asyncio.get_running_loop().create_future()
         return self._next_move
@@ -222,9 +224,9 @@ class Leadership:
         if moved is not None and not moved.done():
             moved.set_result(None)
 
-    # --- following the core -----------------------------------------------------------------
+    # --- following the Raft role ------------------------------------------------------------------
     def check(self) -> None:
-        """Roles, terms, or the applied index may have moved."""
+        """Start or stop the pipelines to match the current role, term and applied index."""
         raw = self._raw
         seen = (raw.term, raw.leader_id)
         if seen != self._seen:
@@ -244,9 +246,9 @@ class Leadership:
         if self.term:
             if self.resting:
                 self._start()
-            is_there = self._databases.named(PRIMARY) is not None  # if only to be replaced
+            is_there = self._databases.named(PRIMARY) is not None  # even if it awaits repair
             if self.pipeline is None and not is_there and self._creating != self.term:
-                self._creating = self.term  # first: what is proposed may bring us here again
+                self._creating = self.term  # set first, because proposing may re-enter this method
                 if not self._create_primary():
                     self._creating = 0
 
@@ -256,7 +258,7 @@ class Leadership:
         self.versions_changed()
 
     def _create_primary(self) -> bool:
-        """Propose the primary database's creation; whether the proposal was taken."""
+        """Propose the creation of the primary database; return whether Raft accepted the entry."""
         page_size = self._env.limits.page_size
         data = entries.encode_create(PRIMARY, page_size, Database.create_genesis(page_size))
         self.deltas_gate.has_begun = self.stamper.gate.has_begun = True
@@ -285,21 +287,21 @@ class Leadership:
             listener.leadership_started(self.term)
 
     def stop(self) -> None:
-        """Stop executing; a later ``check`` starts again if this member still leads."""
+        """Stop all pipelines. A later ``check_role`` restarts them if this member still leads."""
         self.term = 0
         for seat in self._seats.values():
             self._halt(seat)
 
     def stop_speculation(self, hosted: HostedDatabase) -> None:
-        """Pages that this member did not propose are about to be injected."""
+        """Roll back any speculation, because another leader's pages are about to be injected."""
         pipeline = self.pipeline_of(hosted)
         if pipeline is not None and (pipeline.term or hosted.speculation):
             self.speculation_failed(hosted)
 
     def speculation_failed(self, hosted: HostedDatabase) -> None:
-        """A proposal was refused, or something not ours must be injected: roll ``hosted`` back.
+        """Roll back a database's speculation, after a refused proposal or before an injection.
 
-        If this member still leads, it executes again once everything it has proposed is applied.
+        If this member still leads, the pipeline restarts once all of its proposals are applied.
         """
         seat = self._seats[hosted.record.creation_index]
         seat.start_index = self._raw.last_index
@@ -329,4 +331,4 @@ class Leadership:
 
 
 def _nothing() -> None:
-    """Opens the gate of a database that nobody writes to, and is told that one is open."""
+    """Do nothing: the callback where there is no gate to open or no listener to notify."""

@@ -26,12 +26,12 @@ class LogExtent:
 
     @property
     def position(self) -> tuple[int, int]:
-        """The key by which Raft decides which of two logs is more up to date."""
+        """The sort key by which Raft decides which of two logs is more up to date."""
         return self.last_term, self.last_index
 
 
 def encode(raw: RawNode) -> bytes:
-    """Return the response to ``METHOD`` for the member that runs ``raw``."""
+    """Return the response to ``LOG_EXTENT_CALL`` for the log of the given Raft core."""
     start, last = raw.log.first_index() - 1, raw.last_index
     fields = [start, raw.log.term_or_zero(start), last, raw.log.term_or_zero(last)]
     response: bytes = msgpack.packb(fields)

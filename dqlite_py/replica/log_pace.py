@@ -1,4 +1,4 @@
-"""The choice between writing the log on the event loop and on its own thread."""
+"""The choice between writing the log inline on the event loop and on the log thread."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.seams import Clock, Worker
 
-_WEIGHT = 1 / 16  # of the last write in the mean
-_UNPROVED = 8.0  # times the limit: some thirty quick writes bring it down
+_WEIGHT = 1 / 16  # of the latest write in the moving average
+_UNPROVED = 8.0  # times the limit; about thirty fast writes bring it below
 
 
 class LogPace:
-    """Runs log writes on the log's thread, or on the spot while the disk proves quick.
+    """Runs log writes on the log thread, or inline while the disk is measurably fast.
 
-    Handing a write over and hearing of its end costs two switches between threads, which for a
-    small write on a quick disk is longer than the write. On the spot it holds the event loop up, as
-    a pause would; so only small writes run there, and only while writes are quick in the mean: a
-    slow one now and then does not matter, and one that took very long outweighs many.
+    Offloading a write costs two thread switches, which take longer than a small write to a fast
+    disk. An inline write blocks the event loop, so only small writes run inline, and only while the
+    moving average of the write latency is low. An occasional slow write does not change the
+    decision, but a very slow one does.
     """
 
     def __init__(
@@ -30,15 +30,15 @@ class LogPace:
         self._worker = worker
         self._clock = clock
         self._limits = limits
-        # Of a write; changed by whichever thread writes.
+        # The moving average of the write latency, updated by whichever thread writes.
         self._mean_s = _UNPROVED * limits.short_write_s
 
     def write(
         self, batches: Sequence[AppendBatch], *, aside: bool = False
     ) -> asyncio.Future[WriteResult]:
-        """Store ``batches``; see ``RaftStorage.write``. Durable when the result is there.
+        """Write ``batches`` to the log. They are durable when the returned future completes.
 
-        ``aside`` lets none of it run on the spot.
+        With ``force_thread`` the write never runs inline. See ``RaftStorage.write``.
         """
         limits = self._limits
 

@@ -15,7 +15,7 @@ _STEP_PAUSE_S: Final = 0.01
 
 
 class NextSegment:
-    """Zeroes the log's next segment ahead of its use, in small steps, and refills the reserve."""
+    """Preallocates the next log segment in small steps, and refills the disk reserve."""
 
     def __init__(self, env: ReplicaEnv, storage: RaftStorage) -> None:
         self._env = env
@@ -24,7 +24,7 @@ class NextSegment:
         self.lacks_space = False  # for the segment or for the reserve
 
     def check(self) -> None:
-        """Begin if either is missing; to be called every tick."""
+        """Start allocating if the spare segment or the reserve is missing. Call this every tick."""
         if not self._grows and not (self._storage.has_spare() and self._storage.reserve.is_whole):
             self._grows = True
             self._env.tasks.spawn(self._grow())

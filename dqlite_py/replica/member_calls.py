@@ -67,7 +67,7 @@ class MemberCalls:
         token_id: str = "",
         is_witness: bool = False,
     ) -> Member:
-        """Add a member; its id is made from its URLs and the time, as etcd does."""
+        """Add a member. As in etcd, its id is derived from its peer URLs and the current time."""
         asked = [list(peer_urls), is_learner, name, token_id, *([True] if is_witness else [])]
         answer = await self._change("member.add", asked)
         return unpack_member(msgpack.unpackb(answer))
@@ -82,7 +82,7 @@ class MemberCalls:
         return self._reply(msgpack.packb(pack_member(member)))
 
     async def remove_member(self, member_id: int) -> None:
-        """Remove a member."""
+        """Remove a member from the cluster."""
         await self._change("member.remove", member_id)
 
     async def _serve_remove(self, payload: bytes) -> bytes:
@@ -90,7 +90,7 @@ class MemberCalls:
         return self._reply()
 
     async def promote_member(self, member_id: int) -> None:
-        """Turn a caught-up learner into a voter."""
+        """Promote a learner that has caught up to a voter."""
         await self._change("member.promote", member_id)
 
     async def _serve_promote(self, payload: bytes) -> bytes:
@@ -128,7 +128,7 @@ class MemberCalls:
         return self._reply()
 
     async def transfer_leadership(self, target_id: int) -> None:
-        """Hand leadership to ``target_id`` (0: the most caught-up voter); return when it leads."""
+        """Transfer leadership to ``target_id`` (0: the most up-to-date voter) and wait for it."""
         await self._router.call_leader(
             "leader.transfer", msgpack.packb(target_id), self._env.limits.request_timeout_s
         )

@@ -30,17 +30,17 @@ from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import Catalog, pack_member, unpack_member
 from dqlite_py.replica.contract import Member
 
-LACKS = b"lacks"  # says a witness that has forgotten what a server lacks
-UNKNOWN = b"unknown"  # says one that has not heard what a server has
+LACKS = b"lacks"  # a witness has trimmed entries that a server lacks
+UNKNOWN = b"unknown"  # a witness does not know some server's match index
 _VERSION = 1
-# Servers that were let in or added and do not vote yet. Each costs the leader a connection attempt
-# now and then, and one that never comes must not keep out the next.
+# The limit on learners that wait for promotion. Each costs the leader periodic connection attempts,
+# but the limit is generous so that a server that never starts does not block others.
 _NEWCOMERS_MAX = 32
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeContext:
-    """What a membership entry carries besides the change itself."""
+    """The data that a membership-change entry carries in addition to Raft's ConfChange."""
 
     request_id: bytes
     member: Member | None
@@ -48,20 +48,20 @@ class ChangeContext:
 
 
 def encode_context(context: ChangeContext) -> bytes:
-    """Return the bytes that travel in the entry."""
+    """Serialize the context of a membership change for its log entry."""
     member = pack_member(context.member) if context.member is not None else None
     data: bytes = msgpack.packb([_VERSION, context.request_id, member, context.token_id])
     return data
 
 
 def decode_context(data: bytes) -> ChangeContext:
-    """Inverse of ``encode_context``."""
+    """Parse the context of a membership change."""
     _, request_id, member, token_id = msgpack.unpackb(data)
     return ChangeContext(request_id, unpack_member(member) if member else None, token_id)
 
 
 def apply_change(catalog: Catalog, change: ConfChange, context: ChangeContext) -> Catalog:
-    """Return the catalogue after ``change``; pure, the same on every member."""
+    """Return the catalog after ``change``. The result is identical on every member."""
     if change.kind is ConfChangeKind.REMOVE_NODE:
         return catalog.without_member(change.node_id)
     member = context.member
@@ -70,7 +70,7 @@ def apply_change(catalog: Catalog, change: ConfChange, context: ChangeContext) -
         known = catalog.member(change.node_id)
         if known is None:
             return catalog
-        # No update changes these, and a leader of an earlier version leaves them out.
+        # An update never changes these fields, and a leader of an older release omits them.
         member = replace(
             member,
             stays_learner=known.stays_learner,
@@ -81,10 +81,10 @@ def apply_change(catalog: Catalog, change: ConfChange, context: ChangeContext) -
 
 
 def as_newcomer(member: Member) -> Member:
-    """Return the record with which ``member`` begins: that of a learner.
+    """Return the learner record with which a new member starts.
 
-    Who comes to join gives a name, which nobody does who adds a member for later, and wants to
-    vote. Otherwise it stays a learner if it was to be one.
+    A member with a name is a server that is joining by itself, and will be promoted. A member
+    without a name was added in advance, and stays a learner if it was added as one.
     """
     joins = bool(member.name)
     stays = member.is_learner and not joins
@@ -92,9 +92,9 @@ def as_newcomer(member: Member) -> Member:
 
 
 def check_add(catalog: Catalog, member: Member, learners_max: int) -> None:
-    """Raise what etcd would answer if the newcomer ``member`` may not be added.
+    """Raise etcd's error if the new learner ``member`` must not be added.
 
-    ``learners_max`` is about learners that stay.
+    ``max_learners`` limits only the learners that are not promoted automatically.
     """
     if catalog.member(member.id) is not None or member.id in catalog.removed:
         raise MemberExists
@@ -107,7 +107,7 @@ def check_add(catalog: Catalog, member: Member, learners_max: int) -> None:
 
 
 def check_promote(catalog: Catalog, member_id: int, reachable: Callable[[int], bool]) -> Member:
-    """Return the learner; raise what etcd would answer if it may not become a voter."""
+    """Return the learner's record, or raise etcd's error if it must not be promoted."""
     member = catalog.member(member_id)
     if member is None:
         raise MemberNotFound
@@ -116,14 +116,14 @@ def check_promote(catalog: Catalog, member_id: int, reachable: Callable[[int], b
     voters = [m for m in catalog.members if not m.is_learner]
     _check_majority(
         len(voters) + 1,
-        started=sum(_started(m) for m in voters) + 1,  # it has caught up
+        started=sum(_started(m) for m in voters) + 1,  # the learner has caught up
         reachable=sum(reachable(m.id) for m in (*voters, member)),
     )
     return member
 
 
 def check_remove(catalog: Catalog, member_id: int, reachable: Callable[[int], bool]) -> None:
-    """Raise what etcd would answer if the member may not be removed."""
+    """Raise etcd's error if the member must not be removed."""
     member = catalog.member(member_id)
     if member is None:
         raise MemberNotFound
@@ -138,7 +138,7 @@ def check_remove(catalog: Catalog, member_id: int, reachable: Callable[[int], bo
 
 
 def _check_majority(voters: int, *, started: int, reachable: int) -> None:
-    """Refuse a configuration of so many voters if too few of them could go on."""
+    """Raise unless a majority of ``voters`` have started and are reachable."""
     majority = voters // 2 + 1
     if started < majority:
         raise MemberNotEnoughStarted
@@ -154,7 +154,7 @@ _SCAN_BYTES: Final = 4 << 20
 
 
 def change_members(applies: Sequence[Message]) -> bool:
-    """Tell whether committed entries hold a change of members."""
+    """Return whether any of these committed entries is a membership change."""
     for message in applies:
         for entry in message.entries:
             if entry.kind is not EntryKind.NORMAL:
@@ -163,7 +163,7 @@ def change_members(applies: Sequence[Message]) -> bool:
 
 
 def may_remove(entry: Entry) -> bool:
-    """Whether a member may leave by this entry; an empty change ends a joint configuration."""
+    """Return whether an entry may remove a member, which includes ending a joint configuration."""
     if entry.kind is EntryKind.NORMAL:
         return False
     change = decode_conf_change(entry)
@@ -171,7 +171,7 @@ def may_remove(entry: Entry) -> bool:
 
 
 def removals_in_log(storage: RaftStorage, commit: int) -> list[int]:
-    """Return the indexes of removals behind the commit index."""
+    """Return the indexes of the entries after ``commit`` that may remove a member."""
     first, end = max(commit + 1, storage.first_index()), storage.last_index() + 1
     found = []
     while first < end:

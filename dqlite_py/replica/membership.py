@@ -1,9 +1,10 @@
-"""Changing who is in and who leads: checks on the leader, one change at a time.
+"""Membership changes and leadership transfers, as the leader validates and performs them.
 
-Each change is judged by the configuration after it: a majority of its voters must have started and
-be there. So everybody begins as a learner, whom no quorum counts.
+The leader makes one change at a time, and validates it against the resulting configuration: a
+majority of its voters must have started and be reachable. Every new member therefore starts as a
+learner, which does not count towards the quorum.
 
-The member record travels inside the change's entry, so the member list and the Raft configuration
+The member record is part of the change's log entry, so the member list and the Raft configuration
 cannot disagree (docs/decisions/0002).
 """
 
@@ -46,11 +47,11 @@ from dqlite_py.replica.member_changes import (
 )
 
 _REQUEST_ID_BYTES = 16
-_LOOKS_A_TICK = 10  # while something is waited for
+_LOOKS_A_TICK = 10  # while waiting for a condition
 
 
 class Membership:
-    """Changes of members, and of the leader, as the leader makes them. Event loop only."""
+    """Performs membership changes and leadership transfers on the leader. Event loop only."""
 
     def __init__(
         self,
@@ -67,15 +68,15 @@ class Membership:
         self._transport = transport
         self._turn = asyncio.Lock()
         self._waiting: dict[bytes, asyncio.Future[None]] = {}
-        self.witness_covers: bool | None = True  # as it has said last, None: unknown
+        self.witness_covers: bool | None = True  # as the witness last reported; None if unknown
 
     def _catalog(self) -> Catalog:
         return self._env.history.latest.catalog
 
     async def add(self, member: Member, token_id: str) -> Member:
-        """Add ``member`` as a learner; return its record.
+        """Add ``member`` as a learner and return its record.
 
-        If it is to vote the leader promotes it later, so that writes go on meanwhile.
+        A future voter is promoted later, so that writes continue while it catches up.
         """
         newcomer = as_newcomer(member)
 
@@ -89,11 +90,12 @@ class Membership:
         return newcomer
 
     async def remove(self, member_id: int) -> None:
-        """Remove a member; its id never comes back.
+        """Remove a member. Its id is never reused.
 
-        A leader that is to go hands over first and raises NotLeader, so that the next leader is
-        asked: it would stop as soon as it knows itself removed, and of two members the other could
-        then neither learn of it nor win an election.
+        A leader that is asked to remove itself transfers leadership and raises NotLeader, so that
+        the request goes to the next leader. Otherwise it would stop as soon as its removal commits,
+        and in a cluster of two the other member could neither learn of the commit nor win an
+        election.
         """
         heard = await self._hear_those_who_stay(member_id)
 
@@ -109,7 +111,7 @@ class Membership:
         await self._change(ConfChangeKind.REMOVE_NODE, member_id, check, "")
 
     async def promote(self, member_id: int) -> None:
-        """Make a learner that has caught up a voter."""
+        """Promote a learner to a voter, once it has caught up with the log."""
 
         def check() -> Member:
             learner = check_promote(self._catalog(), member_id, self._is_reachable)
@@ -135,15 +137,15 @@ class Membership:
         await self._change(ConfChangeKind.UPDATE_NODE, member_id, check, "")
 
     async def _catch_up(self, member_id: int) -> None:
-        """Return once a learner has all that the log holds now.
+        """Wait until a learner has all entries that the log holds now.
 
-        Raises LearnerNotReady if that takes it an election timeout: as a voter it could hold up
-        writes for as long. A share of the log is no measure: what is missing of a long one may take
-        minutes. Source: Raft dissertation section 4.2.1.
+        Raises LearnerNotReady if that takes longer than an election timeout, because as a voter it
+        could block writes for that long. A percentage of the log would be a poor criterion, since
+        the rest of a long log may take minutes. See section 4.2.1 of the Raft dissertation.
         """
         member, last_index = self._catalog().member(member_id), self._raw.last_index
         if member is None or not member.is_learner or not self._leadership.serving:
-            return  # the change is refused for that
+            return  # the validation that follows refuses the change
 
         def level() -> bool:
             progress = self._raw.progress.get(member_id)
@@ -153,15 +155,16 @@ class Membership:
             raise LearnerNotReady
 
     async def _hear_those_who_stay(self, leaving: int) -> set[int]:
-        """Return who is heard within an election timeout; a majority without ``leaving`` will do.
+        """Return the members that respond within an election timeout.
 
-        Who has lost power stays connected for seconds, and must not be counted on.
+        The wait ends early once they are a majority of the voters without ``leaving``. A connection
+        alone proves nothing: a member that has lost power appears connected for seconds.
         """
         heard = {self._env.member_id}
         rest = {m.id for m in self._catalog().members if not m.is_learner} - {leaving}
 
         def clear() -> bool:
-            # The core forgets now and then whom it has heard, until they answer the next heartbeat.
+            # The core periodically clears ``recent_active`` until the next heartbeat response.
             heard.update(each for each, known in self._raw.progress.items() if known.recent_active)
             connected = {each for each in rest if self._is_reachable(each)}
             majority = len(rest) // 2 + 1
@@ -172,7 +175,7 @@ class Membership:
         return heard
 
     async def _becomes(self, condition: Callable[[], bool]) -> bool:
-        """Wait an election timeout at most for ``condition``; tell whether it holds."""
+        """Poll ``condition`` for at most an election timeout, and return whether it holds."""
         for _ in range(_LOOKS_A_TICK * self._raw.election_tick):
             if condition():
                 return True
@@ -180,10 +183,11 @@ class Membership:
         return condition()
 
     async def serve_held(self, payload: bytes) -> bytes:
-        """Tell a witness, as leader, up to where each server has the log: what may be forgotten.
+        """Return each server's match index to a witness, which uses them to trim its log.
 
-        Only what is committed counts: another leader may take back the rest, and put other entries
-        in its place. It says whether it has all that some server lacks.
+        The indexes are capped at the commit index, because another leader may overwrite later
+        entries. The request reports whether the witness retains every entry that a server lacks.
+        Raises NotLeader.
         """
         if self._raw.role is not Role.LEADER:
             raise NotLeader
@@ -196,12 +200,12 @@ class Membership:
         return held
 
     def other_servers(self) -> set[int]:
-        """Return the other members that have databases."""
+        """Return the ids of the other members that are not witnesses."""
         members = self._catalog().members
         return {m.id for m in members if not m.is_witness and m.id != self._env.member_id}
 
     def _hand_over(self, there: Callable[[int], bool]) -> None:
-        """Begin to transfer leadership to the voter that has most of the log."""
+        """Start a leadership transfer to the available server with the longest log."""
         heirs = [
             m.id
             for m in self._catalog().members
@@ -231,7 +235,7 @@ class Membership:
         check: Callable[[], Member | None],
         token_id: str,
     ) -> None:
-        """Check, propose and wait until applied; changes take turns, so each sees the last."""
+        """Validate a change, propose it and wait until it is applied. Changes run one at a time."""
         async with self._turn:
             if not self._leadership.serving:
                 raise NotLeader
@@ -258,28 +262,29 @@ class Membership:
                 self._waiting.pop(request_id, None)
 
     def applied(self, request_id: bytes) -> None:
-        """The change asked for under ``request_id`` has been applied here."""
+        """Wake the caller of the membership change ``request_id``, which has just been applied."""
         done = self._waiting.get(request_id)
         if done is not None and not done.done():
             done.set_result(None)
 
     def leadership_started(self, term: int) -> None:
-        """Changes are made when somebody asks for them."""
+        """Do nothing: membership changes are made only on request."""
 
     def leadership_stopped(self) -> None:
-        """Whether changes under way will happen is unknown now."""
+        """Fail the pending membership changes with LeaderChanged, as their outcome is unknown."""
         for done in self._waiting.values():
             if not done.done():
                 done.set_exception(LeaderChanged())
 
-    # --- giving leadership away on purpose ----------------------------------------------------
+    # --- leadership transfer ----------------------------------------------------------------------
     async def hand_over(self, target_id: int, *, avoid: Collection[int] = ()) -> None:
-        """Make ``target_id`` the leader (0: the most caught-up voter there); return when it leads.
+        """Transfer leadership to ``target_id``, and wait until that member leads.
 
-        Of those that are connected one of ``avoid`` is taken only if there is no other.
-        Source: Raft dissertation section 3.10. Raises NotLeader unless this member leads,
-        BadLeaderTransferee for who is no voter, or a witness, RequestTimeout when it has not
-        happened in time.
+        If ``target_id`` is 0, the most up-to-date voter is chosen, preferring connected ones and
+        then those not in ``avoid``. See section 3.10 of the Raft dissertation.
+
+        Raises NotLeader unless this member leads, BadLeaderTransferee if the target is not a voting
+        server, or RequestTimeout.
         """
         raw, limits, clock = self._raw, self._env.limits, self._env.clock
         if raw.role is not Role.LEADER:
@@ -290,7 +295,8 @@ class Membership:
             others = [v for v in voters if v != self._env.member_id and v in raw.progress]
             if not others:
                 raise BadLeaderTransferee
-            connected = self._transport.connected()  # writes wait for whoever is to take over
+            # Writes are blocked until the target takes over.
+            connected = self._transport.connected()
 
             def rank(voter: int) -> tuple[bool, bool, int]:
                 return voter in connected, voter not in avoid, raw.progress[voter].match
@@ -307,9 +313,9 @@ class Membership:
             if clock.now_s() > deadline_s:
                 raise RequestTimeout
             if raw.role is Role.LEADER and not raw.lead_transferee and self._answers(target_id):
-                # The core gave up after an election timeout. A member that has not applied its own
-                # promotion yet does not campaign when it is told to (etcd's core likewise), so one
-                # that is alive is asked again. Writes wait meanwhile: not for one that is dead.
+                # The core aborted the transfer after an election timeout. As in etcd, a member that
+                # has not yet applied its own promotion ignores the request to campaign, so retry.
+                # Writes are blocked meanwhile, so retry only if the member responds.
                 raw.transfer_leader(target_id)
                 self._driver.kick()
             await asyncio.sleep(limits.tick_interval_s / 10)
@@ -319,10 +325,10 @@ class Membership:
         return progress is not None and progress.recent_active
 
     async def lead_elsewhere(self, first_index: int, *, avoid: Collection[int] = ()) -> bool:
-        """Let another voter lead if one has the log from ``first_index`` on.
+        """Try to transfer leadership if an active server has the log up to ``first_index``.
 
-        If there is none, or it fails, this member goes on. Return whether there is one. See
-        ``hand_over`` for ``avoid``.
+        Returns whether there is such a server. This member remains the leader if there is none or
+        the transfer fails. See ``transfer_leadership`` for ``avoid``.
         """
         servers = self.other_servers()
         ready = [

@@ -1,9 +1,9 @@
-"""What a member that needs a snapshot has of it already: the pages that have not changed.
+"""Page reuse during a snapshot transfer: pages that the receiver already has are not sent.
 
-Whoever sends it names some pages after the other by their digests. Whoever gets it says which of
-them its own file has, and takes those from there. A page counts by its bytes, whatever else writes
-to that file meanwhile, and the image by its SHA-256 as ever. Members that do not know the call, or
-have no such database, get all of it.
+The sender sends the digests of a range of pages. The receiver reports which of them match its own
+file, and copies those pages locally. Concurrent writes to that file are harmless, because each page
+is compared by its content and the finished file is verified by its SHA-256. A receiver that does
+not support the call, or lacks the database, is sent every page.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from dqlite_py.errors import CorruptFile
 from dqlite_py.sqlite.database import READ_BYTES_MAX, Database
 
 CALL: Final = "snapshot.own"
-ASKED_BYTES: Final = 4 << 20  # of an image at once: the receiver has as much in memory
+ASKED_BYTES: Final = 4 << 20  # of the file per call; the receiver holds as much in memory
 DIGEST_BYTES: Final = 16
 
 
 def digests(image: bytes, page_size: int) -> bytes:
-    """Name pages, one after the other."""
+    """Return the concatenated digests of the pages in ``image``."""
     view = memoryview(image)
     return b"".join(
         blake2b(view[at : at + page_size], digest_size=DIGEST_BYTES).digest()
@@ -30,10 +30,7 @@ def digests(image: bytes, page_size: int) -> bytes:
 
 
 def found(database: Database, offset: int, named: bytes) -> dict[int, bytes]:
-    """Return the pages from ``offset`` on that the file has as they are named, by their offsets.
-
-    For the writer's thread.
-    """
+    """(writer) Return the local pages from ``offset`` on that match the digests, by offset."""
     page_size, pages = database.page_size, {}
     step = max(1, READ_BYTES_MAX // page_size)
     count = len(named) // DIGEST_BYTES
@@ -42,7 +39,7 @@ def found(database: Database, offset: int, named: bytes) -> dict[int, bytes]:
         try:
             data = database.read_image(at, min(step, count - first) * page_size)
         except CorruptFile:
-            continue  # a checkpoint writes there; or whoever looks at all pages has it healed
+            continue  # a checkpoint is writing these pages, or the scrubber will find the damage
         for start in range(0, len(data), page_size):
             page = data[start : start + page_size]
             name = (first + start // page_size) * DIGEST_BYTES
@@ -52,9 +49,10 @@ def found(database: Database, offset: int, named: bytes) -> dict[int, bytes]:
 
 
 def lacking(own: bytes, offset: int, page_size: int, end: int) -> Iterator[tuple[int, int]]:
-    """Yield from where to where an image has to be sent.
+    """Yield the start and end offsets of the byte ranges that must be sent.
 
-    ``own`` has a byte for each page from ``offset`` on, 1 where it is there already.
+    ``reusable`` has one byte for each page from ``offset`` on, which is 1 if the receiver has the
+    page.
     """
     start = 0
     while (start := own.find(0, start)) >= 0:

@@ -1,4 +1,4 @@
-"""Tasks that start while a replica runs, owned by its TaskGroup; and the one way to fail it."""
+"""The replica's background tasks and workers, and how their failures stop the replica."""
 
 from __future__ import annotations
 
@@ -17,45 +17,45 @@ def _never(_error: CorruptFile) -> bool:
 
 
 class OwnedTasks:
-    """Hands coroutines to the TaskGroup that ``bind`` named."""
+    """Spawns background tasks in the replica's TaskGroup, and records the error that stops it."""
 
     def __init__(self) -> None:
         self._group: asyncio.TaskGroup | None = None
         self._failed: asyncio.Future[None] | None = None
         self._error: BaseException | None = None
-        self.heals: Callable[[CorruptFile], bool] = _never  # whether somebody mends a file
+        self.heals: Callable[[CorruptFile], bool] = _never  # see ``FileRepairer.try_repair``
 
     def bind(self, group: asyncio.TaskGroup) -> None:
-        """From now on tasks belong to ``group``."""
+        """Spawn all future tasks in ``group``."""
         self._group = group
         self._failed = asyncio.get_running_loop().create_future()
         if self._error is not None:
             self._failed.set_exception(self._error)
 
     def release(self) -> None:
-        """The group has ended: what is spawned from now on does not run."""
+        """Detach from the TaskGroup, which has ended. Coroutines spawned later do not run."""
         self._group = None
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run ``work`` in the group, unless that is ending; its failure fails the replica."""
+        """Run ``work`` as a task, unless the replica is stopping. Its failure stops the replica."""
         if self._group is None:
             work.close()
             return
         try:
             self._group.create_task(work)
-        except RuntimeError:  # the group is ending, so it takes nobody any more
+        except RuntimeError:  # the group is shutting down
             work.close()
 
     def fail(self, error: BaseException) -> None:
-        """The replica must stop because of ``error``; the first one counts.
+        """Stop the replica because of ``error``. Only the first error is recorded.
 
-        Not for a damaged database file, if another member may have a better one.
+        A damaged database file starts a repair instead, if one is possible.
         """
         if self._error is None and not (isinstance(error, CorruptFile) and self.heals(error)):
             self.abort(error)
 
     def abort(self, error: BaseException) -> None:
-        """Like ``fail``, but also for a damaged file: the replica can no longer repair one."""
+        """Stop the replica because of ``error``, without attempting a repair."""
         if self._error is not None:
             return
         self._error = error
@@ -64,7 +64,7 @@ class OwnedTasks:
 
     @contextmanager
     def stopping(self) -> Iterator[None]:
-        """Let a Fatal error that passes through stop the replica as well."""
+        """Stop the replica if a Fatal error propagates out of the block, and re-raise the error."""
         try:
             yield
         except Fatal as error:
@@ -72,7 +72,7 @@ class OwnedTasks:
             raise
 
     async def failure(self) -> None:
-        """Wait for ``fail`` and raise its error."""
+        """Wait until the replica fails, and raise the error that stopped it."""
         assert self._failed is not None
         await self._failed
 
@@ -81,14 +81,14 @@ T = TypeVar("T")
 
 
 class FileWorker:
-    """A ``Worker`` whose jobs raise DiskFailed in place of ``OSError``.
+    """A ``Worker`` whose jobs raise DiskFailed instead of ``OSError``.
 
-    After an error of the disk nothing that was written is sure, so no job's caller may go on; as a
-    Fatal error it stops the replica wherever it comes up. Only DiskFull may be caught.
+    After a disk error the state of written data is uncertain, so the caller must not continue.
+    DiskFailed is a Fatal error and stops the replica. Only its subclass DiskFull may be caught.
     """
 
     def __init__(self, worker: Worker, directory: str) -> None:
-        """``directory`` is named when the operating system names no file."""
+        """``directory`` appears in errors for which the operating system reports no file name."""
         self._worker = worker
         self._directory = directory
 

@@ -1,7 +1,7 @@
-"""Every page of every database file is looked at now and then, whether somebody wants it or not.
+"""The scrubber, which periodically verifies every page of every database file.
 
-A damaged page that nobody reads is found while others still have a whole one. The first round also
-learns what no checkpoint has written: of a data directory whose files had no checksums.
+It finds damage in rarely read pages while other members still have an intact copy. Its first pass
+also computes the missing checksums of files that an older release wrote.
 """
 
 from __future__ import annotations
@@ -24,23 +24,24 @@ from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.state_changes import StateChanges
 from dqlite_py.sqlite.database import READ_BYTES_MAX
 
-_FIRST_S = 10.0  # after the start, when everybody is busy with something else
-_OF_TREES = "*** in database"  # how SQLite begins
-_STRUCTURE_BYTES_MAX = 64 << 20  # SQLite looks at all of such a database at once, in a second
+_FIRST_S = 10.0  # the server is busy right after its start
+_OF_TREES = "*** in database"  # the start of SQLite's messages about B-tree damage
+# SQLite checks a database in one call, which takes a second at this size.
+_STRUCTURE_BYTES_MAX = 64 << 20
 
 
 def damage_of(session: Session) -> str:
-    """Return what is wrong with the trees of a database's pages, first of all; empty if nothing.
+    """Return the first structural error that SQLite's quick check finds, or an empty string.
 
-    SQLite looks at them before it looks at rows. What it says of these is the users' affair: a
-    CHECK that does not hold, a full-text index that lags behind its table.
+    SQLite checks B-trees before rows. Errors in rows, such as a violated CHECK constraint or an
+    outdated full-text index, concern the application and are ignored.
     """
     ((found,),) = session.execute("PRAGMA quick_check(1)")
     return str(found) if str(found).startswith(_OF_TREES) else ""
 
 
 class PageChecks:
-    """Reads database files in the background, slowly. Event loop only."""
+    """Verifies the database files in the background, at a limited rate. Event loop only."""
 
     def __init__(
         self,
@@ -55,7 +56,7 @@ class PageChecks:
         self._checkpointer = checkpointer
 
     async def run(self) -> None:
-        """Go round and round until cancelled."""
+        """Scrub all databases periodically, until cancelled."""
         if not self._env.limits.check_bytes_per_s:
             return
         await self._changes.replay()
@@ -65,10 +66,10 @@ class PageChecks:
             await asyncio.sleep(self._env.limits.check_pause_s)
 
     async def round(self) -> None:
-        """Look at all pages of all databases once."""
+        """Verify every page of every database once."""
         for hosted in list(self._databases.hosted):
             if hosted not in self._databases.hosted or hosted.damage.pages:
-                continue  # dropped meanwhile, or about to have another file
+                continue  # dropped meanwhile, or already being repaired
             try:
                 await self._structure(hosted)
                 await self._pages(hosted)
@@ -76,20 +77,21 @@ class PageChecks:
                 if not self._databases.heals(error):
                     raise
             except DiskFull:
-                continue  # the checksums that were learned are stored with the next checkpoint
+                continue  # the next checkpoint stores the new checksums
         self._env.counters.checked_wall_s = self._env.clock.wall_s()
 
     async def _structure(self, hosted: HostedDatabase) -> None:
-        """Ask SQLite whether a file makes sense before it gets checksums that it lacks."""
+        """Check a file's B-trees before its missing checksums are computed from its content."""
         size_bytes = hosted.db.size_bytes
-        if size_bytes > _STRUCTURE_BYTES_MAX:  # first: the event loop looks at all of the sums
+        if size_bytes > _STRUCTURE_BYTES_MAX:  # tested first, as the next test scans all checksums
             return
         if hosted.db.sums.know(size_bytes // hosted.record.page_size):
             return
         try:
             damage = await hosted.read(damage_of)
         except (ReadInterrupted, ReadOvertaken, RequestTimeout, StatementFailed):
-            # Closed, written to too much, or a CHECK can not be computed: summed up as it is.
+            # The check cannot run: the database is closed, too busy, or has a failing CHECK
+            # expression. The checksums are then computed without it.
             return
         if damage:
             raise CorruptFile(path=hosted.db.path, detail=damage)
@@ -98,7 +100,7 @@ class PageChecks:
         pages = max(1, READ_BYTES_MAX // hosted.record.page_size)
         first, checked = 1, pages
         while checked == pages:
-            async with self._checkpointer.lock:  # whoever checkpoints or copies has the file
+            async with self._checkpointer.lock:  # exclude checkpoints and copies
                 if hosted not in self._databases.hosted or hosted.damage.pages:
                     return
                 checked = await hosted.check_pages(first, pages)

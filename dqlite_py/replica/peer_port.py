@@ -27,34 +27,34 @@ QUIET_S = 60.0
 
 
 class Strangers:
-    """Who was turned away lately, so that each burst is told once.
-
-    What arrives from other members, given to the right part (transport.contract.PeerHandler).
-    """
+    """Rate-limits log messages about rejected connections to one per burst."""
 
     def __init__(self) -> None:
         self._last_s: dict[tuple[str, str], float] = {}
 
     def are_news(self, host: str, reason: str, now_s: float) -> bool:
-        """Tell whether nobody from ``host`` was turned away for ``reason`` in the last minute."""
+        """Record a rejection; return whether the last minute had none for this host and reason."""
         last_s = self._last_s.pop((host, reason), None)
         if len(self._last_s) >= STRANGERS_MAX:
-            del self._last_s[next(iter(self._last_s))]  # the one that came least lately
+            del self._last_s[next(iter(self._last_s))]  # evict the least recent
         self._last_s[host, reason] = now_s
         return last_s is None or now_s - last_s > QUIET_S
 
 
 class ReceivesSnapshots(Protocol):
-    """Knows whether what belongs to a snapshot has arrived."""
+    """The component that knows whether the files of a snapshot have arrived."""
 
     busy: bool
 
     def accepts(self, message: Message) -> bool:
-        """Tell whether the core may have ``message``."""
+        """Return whether a snapshot message may be passed to the Raft core."""
 
 
 class PeerPort:
-    """Gives what arrives from other members to the right part (``peers.contract.PeerHandler``)."""
+    """Dispatches the peer transport's messages, calls and events to the replica's components.
+
+    It implements ``peers.contract.PeerHandler``.
+    """
 
     def __init__(
         self,
@@ -64,14 +64,14 @@ class PeerPort:
         absences: Absences,
         found_at: Mapping[str, Sequence[str]],
     ) -> None:
-        """``found_at`` has URLs of members, by name, beside those of the member list."""
+        """``extra_peer_urls`` has URLs to dial in addition to the listed ones, by member name."""
         self._env = env
         self._raw = raw
         self._driver = driver
         self._absences = absences
         self._found_at = found_at
         self._members: dict[int, tuple[str, ...]] = {}
-        self.on_pause = driver.take_outputs  # all that came has been handed over
+        self.on_pause = driver.take_outputs  # called after a burst of messages has been delivered
         self._strangers = Strangers()
 
     def connect(
@@ -81,7 +81,7 @@ class PeerPort:
         sink: ReceivesSnapshots,
         removed_here: Callable[[], None],
     ) -> None:
-        """Name those who are given what arrives."""
+        """Set the components that receive the transport's events."""
         self._transport = transport
         self._router = router
         self._sink = sink
@@ -89,9 +89,10 @@ class PeerPort:
         self._absences.connect(transport, self._raw)
 
     def members_changed(self) -> None:
-        """The member list moved: connect to those who are in it.
+        """Update the transport's peers after a change of the member list.
 
-        Who has left it stays connected for a moment, because the last message to it says so.
+        A removed member stays connected for an election timeout, so that it can learn of its
+        removal.
         """
         members = {
             m.id: (*m.peer_urls, *self._found_at.get(m.name, ()))
@@ -108,60 +109,60 @@ class PeerPort:
         self._transport.set_peers(self._members)
 
     def on_message(self, message: Message) -> None:
-        """A Raft message arrived."""
+        """Pass a Raft message from a peer to the driver."""
         if message.kind is MessageKind.SNAP and not self._sink.accepts(message):
-            return  # its files are not here (any more); the leader will offer them again
+            return  # its files are missing; the leader will send them again
         if message.kind is MessageKind.PROP:
-            return  # page images are valid only on their proposer's log: never forwarded (rule 1)
+            return  # proposals are never forwarded (invariant "exact prefix")
         try:
             self._driver.step(message)
             if message.kind is MessageKind.SNAP:
-                # From here to its installation the files that arrived must stay as they are.
+                # The received files must not change until the snapshot is installed.
                 self._sink.busy = self._raw.has_unstable_snapshot
         except (LocalMessage, PeerNotFound, ProposalDropped) as error:
-            # From a member that is no longer, or not yet, one of us.
+            # The sender is no longer, or not yet, a member in the local configuration.
             self._report("message ignored", peer=f"{message.from_:x}", reason=str(error))
 
     def on_call(self, from_id: int, method: str, payload: bytes) -> CallAnswer:
-        """Another member asks something; the transport has authenticated it."""
+        """Serve a call from another member, which the transport has authenticated."""
         del from_id
         if method == log_extent.METHOD:
             return log_extent.encode(self._raw)
         return self._router.serve(method, payload)
 
     def on_unreachable(self, member_id: int) -> None:
-        """Messages to this member were lost: probe instead of streaming to it."""
+        """Report lost messages to the Raft core, which then probes the member."""
         self._driver.unreachable(member_id)
 
     def on_connected(self, member_id: int) -> None:
-        """The connection to this member stands."""
+        """Record and log a new connection to a member."""
         self._absences.back(member_id)
         if 2 * (len(self._transport.connected()) + 1) > len(self._members):
             self._raw.hasten_first_election()
         self._report("peer connected", peer=f"{member_id:x}")
 
     def on_disconnected(self, member_id: int, reason: str) -> None:
-        """The connection to this member is gone."""
+        """Record and log the loss of the connection to a member."""
         self._absences.lost(member_id, reason)
         self._report("peer disconnected", peer=f"{member_id:x}", reason=reason)
 
     def is_removed(self, member_id: int) -> bool:
-        """Tell whether this id was a member's that has been removed."""
+        """Return whether this id belongs to a member that has been removed."""
         return member_id in self._env.history.latest.catalog.removed
 
     def on_told_removed(self, member_id: int) -> None:
-        """Another member knows that this one was removed while it could not hear of it."""
+        """Handle a peer's report that this member was removed while it was disconnected."""
         self._report("told of the removal of this member", peer=f"{member_id:x}")
         self._removed_here()
 
     def on_rejected(self, address: str, reason: str) -> None:
-        """Somebody was turned away: one line for all that come in a row and say the same."""
+        """Log a rejected connection, once per burst from the same host with the same reason."""
         now_s = self._env.clock.now_s()
         if self._strangers.are_news(address.rpartition(":")[0], reason, now_s):
             self._report("peer rejected", address=address, reason=reason)
 
     def on_error(self, error: BaseException) -> None:
-        """A handler failed in a way it should not: this program contradicts itself."""
+        """Stop the replica, because a handler raised an unexpected error."""
         self._env.tasks.fail(error)
 
     def _report(self, event: str, **fields: Any) -> None:

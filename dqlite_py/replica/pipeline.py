@@ -1,9 +1,9 @@
-"""The leader's write path: queue, batch, execute, propose, answer (rule 4).
+"""The leader's write pipeline for one database: queue, batch, execute, propose, respond.
 
-At most ``batches_in_flight`` batches exist between their execution and their commitment, so the
-next batch executes in SQLite while the previous one replicates. An answer leaves only when Raft
-has committed what it rests on. A batch is executed once and proposed once; when leadership is
-lost after the proposal its outcome is unknown and nobody here repeats it.
+Up to ``max_batches_in_flight`` batches can be executed but uncommitted, so the next batch runs in
+SQLite while the previous one replicates. A result is released only when the entry that it depends
+on is committed (invariant "respond after commit"). A batch is executed and proposed once. If
+leadership is lost after the proposal, its outcome is unknown and the server does not retry it.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from dqlite_py.replica.write_turns import Gathering, Turns, WriteQueue, fail, gi
 from dqlite_py.sqlite.database import BatchOutcome
 from dqlite_py.vfs import frames
 
-Executed = tuple[BatchOutcome, bytes, bytes]  # with the batch's note and entry, if it has one
+Executed = tuple[BatchOutcome, bytes, bytes]  # outcome, entry metadata and entry data
 _RETRY_S = 0.05
 
 
 class Pipeline:
-    """Group commit for one database. Event loop only; execution happens on its writer worker."""
+    """Group commit for one database. Event loop only; batches execute on the writer thread."""
 
     def __init__(
         self,
@@ -47,10 +47,13 @@ class Pipeline:
         deltas: Callable[[], bool],
         ledger: SpaceLedger,
     ) -> None:
-        """``room`` is set while the virtual WALs may grow. ``refused`` takes back what was executed
-        when it could not be proposed, and lets nothing be executed on it for now.
-        ``transaction_bytes`` is how much a transaction may change now: more than an entry may hold
-        if it can be in parts. ``deltas`` tells whether all members read them."""
+        """Create a stopped pipeline.
+
+        ``wal_capacity`` is set while the virtual WALs may grow. ``refused`` stops the pipeline and
+        rolls back a batch that could not be proposed. ``transaction_bytes`` returns the current
+        size limit of a transaction, which exceeds that of an entry if all members support
+        multi-part transactions. ``deltas`` returns whether all members support deltas.
+        """
         self._hosted = hosted
         self._machine = hosted.machine
         self._limits = env.limits
@@ -60,19 +63,19 @@ class Pipeline:
         self._room = room
         self._tasks = env.tasks
         self._refused = refused
-        if self._machine.remembers:  # everybody waits for this one: its writes stay short
+        if self._machine.remembers:  # etcd's writes must stay short, so they never have parts
             transaction_bytes = partial(int, env.limits.entry_frames_bytes_max)
         self._transaction_bytes = transaction_bytes
         self._deltas = deltas
         self._ledger = ledger
         self._budget = hosted.db.budget = budget_for(hosted, ledger, env.limits)
-        self._command_bytes = 0  # of the batch that is executing
+        self._command_bytes = 0  # of the executing batch
         self._queue = WriteQueue(env.limits, env.clock)
         self._steps = WriteQueue(env.limits, env.clock)
-        self._step_next = True  # commands have been executed since the last step
+        self._step_next = True  # other commands have run since the last maintenance step
         self._executing: list[Request] | None = None
         self._pumping = self._nested = self._paused = False
-        self.term = 0  # in which batches may be executed; 0 while this member does not lead
+        self.term = 0  # the term in which batches execute; 0 while the pipeline is stopped
         self._epoch = 0
         self._opened = False
         self._gathering = Gathering(env.limits, self.pump)
@@ -85,15 +88,15 @@ class Pipeline:
     # --- leadership -------------------------------------------------------------------------
     @property
     def pending(self) -> int:
-        """How many commands wait or are under way."""
+        """The number of commands that are queued, executing or not yet committed."""
         proposed = sum(len(batch.requests) for batch in self._hosted.speculation)
         waiting = len(self._queue.waiting) + len(self._steps.waiting)
         return waiting + len(self._executing or ()) + proposed
 
     def start(self, term: int, on_open: Callable[[], None]) -> None:
-        """Begin to execute in ``term``; the no-op of that term is committed and applied here.
+        """Start executing in ``term``, whose no-op must be committed and applied locally.
 
-        ``on_open`` is called once the machine's own opening transaction is committed.
+        ``on_open`` is called when the state machine's opening transaction has committed.
         """
         assert not self._hosted.speculation
         assert self._executing is None
@@ -102,7 +105,8 @@ class Pipeline:
         self._opened = False
         self._on_open = on_open
         self._batch_max = self._limits.batch_commands_max
-        if self._hosted.unfinished is not None:  # of this term: it was taken back before its end
+        # A multi-part transaction of this term was rolled back.
+        if self._hosted.unfinished is not None:
             self._driver.propose(
                 term, entries.encode_void(self._hosted.record.creation_index, term)
             )
@@ -110,11 +114,11 @@ class Pipeline:
         self.pump()
 
     def stop(self) -> bool:
-        """Stop executing; return whether speculation must be rolled back.
+        """Stop executing, fail all requests, and return whether a rollback is needed.
 
-        Proposed batches answer LeaderChanged (unknown); what was not proposed answers NotLeader
-        (no effect), so that the caller may send it elsewhere: a transaction whose last part was not
-        proposed is among that.
+        Proposed batches fail with LeaderChanged, as their outcome is unknown. All other requests
+        had no effect and fail with NotLeader, so they may be sent to another member. That includes
+        a transaction whose last part was not proposed.
         """
         proposed = list(self._hosted.speculation)
         self._hosted.speculation.clear()
@@ -145,12 +149,13 @@ class Pipeline:
         *,
         is_step: bool = False,
     ) -> Answer[Any]:
-        """Queue one command; the answer holds its result once committed.
+        """Queue a command, and return a promise that resolves once its result is committed.
 
-        A step has an entry of its own and takes turns with all others, so that nobody waits for
-        more than one. It waits for no commitment, for it is worth an entry by itself.
-        It is refused with RequestTimeout if it has not run by ``deadline_s``, see ``WriteQueue``.
-        Raises TooManyRequests when the queue is full and NotLeader when this member does not lead.
+        A maintenance step (``is_step``) gets its own entry and alternates with batches of other
+        commands, so that a client waits for at most one step. A step is never delayed for batching.
+
+        The promise fails with RequestTimeout if the command has not run by ``deadline_s``. Raises
+        TooManyRequests if the queue is full, or NotLeader.
         """
         if not self.term:
             raise NotLeader
@@ -158,7 +163,7 @@ class Pipeline:
         answer = queue.add(command, size_bytes, deadline_s)
         if self._executing is None and not self._pumping:
             if self._hosted.speculation or self._gathering.expected > 1:
-                self._pumping = True  # whatever else this turn of the loop brings shares the batch
+                self._pumping = True  # batch all commands of this event loop iteration
                 asyncio.get_running_loop().call_soon(self._end_of_turn)
             else:
                 self.pump()
@@ -169,9 +174,9 @@ class Pipeline:
         self.pump()
 
     def expire(self) -> None:
-        """Answer RequestTimeout to queued commands that waited too long; they never ran.
+        """Fail queued commands whose deadline has passed with RequestTimeout. They never ran.
 
-        To be called every tick, which also ends a pause of the ledger.
+        Call this every tick. It also resumes the pipeline after the space ledger has paused it.
         """
         self._queue.expire()
         self._steps.expire()
@@ -181,17 +186,17 @@ class Pipeline:
 
     # --- the gate (checkpoints and snapshots) -------------------------------------------------
     def close_gate(self) -> None:
-        """Stop admitting batches; pairs with ``open_gate``; may nest."""
+        """Stop starting batches until the matching ``open_gate``. Calls may be nested."""
         self._gates += 1
 
     def open_gate(self) -> None:
-        """Undo one ``close_gate``."""
+        """Undo one ``close_gate``, and start the next batch if the gate is now open."""
         assert self._gates > 0
         self._gates -= 1
         self.pump()
 
     def drained(self) -> asyncio.Future[None]:
-        """Return a future that is done when nothing is executing or uncommitted."""
+        """Return a future that completes when no batch is executing or uncommitted."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._drained.append(waiter)
         self._check_drained()
@@ -206,14 +211,14 @@ class Pipeline:
 
     # --- executing --------------------------------------------------------------------------
     def pump(self) -> None:
-        """Execute the next batch if that may be now; what fails fails the replica."""
+        """Execute the next batch if one may start now. An unexpected error stops the replica."""
         if not self.term or self._executing is not None:
             return
         queued, turns = len(self._queue.waiting) + len(self._steps.waiting), self.turns
         if self._budget is not None and turns.current is None:
             self._budget.release()
         if self._opened and not queued and turns.current is None and not turns.waiting:
-            return  # as mostly, with few clients
+            return  # the common case with few clients
         try:
             self._pump(queued, turns)
         except Exception as error:
@@ -221,11 +226,12 @@ class Pipeline:
 
     def _pump(self, queued: int, turns: Turns) -> None:
         hosted = self._hosted
-        # Without its opening a new leader serves nothing, not even a drop that would make room.
+        # The opening transaction ignores the WAL limit. Until it commits, a new leader serves
+        # nothing, not even a drop that would free memory.
         opens = not self._opened and self._machine.remembers
         if hosted.rolling_back or self._gates or not (self._room.is_set() or opens):
             return
-        # What was executed between two steps takes no step's place.
+        # Allow one more batch, so that commands between two steps do not delay the next step.
         most = self._limits.batches_in_flight + bool(self._steps.waiting)
         if len(hosted.speculation) >= most:
             return
@@ -235,7 +241,7 @@ class Pipeline:
                 self._execute([last[0]], last[1])
             return
         if not self._opened and (queued or self._machine.remembers or turns.wanted):
-            if not hosted.speculation:  # else it is to be committed yet
+            if not hosted.speculation:  # otherwise the opening transaction is in flight
                 self._execute_commands([])
             return
         if self._budget is not None and self._ledger.is_paused:
@@ -253,9 +259,10 @@ class Pipeline:
             self._execute_commands(taken)
 
     def _next_batch(self) -> list[Request]:
-        """Take a step or the commands that wait, in turn; nothing if commands wait for others.
+        """Take either one maintenance step or the queued commands, alternating between the two.
 
-        No step while a checkpoint has much to write: the WAL would fill up, and all wait for it.
+        Returns no requests while commands are delayed for batching. No step starts while the WAL
+        has many unsaved pages, because it could fill the WAL and block all writes.
         """
         queued, steps, db = len(self._queue.waiting), self._steps, self._hosted.db
         unsaved_bytes = db.wal_bytes - db.saved_bytes if steps.waiting else 0
@@ -273,10 +280,10 @@ class Pipeline:
         self._step_next = bool(taken)
         if taken or not may_step:
             return taken
-        return steps.take(1)  # those who waited have perhaps given up
+        return steps.take(1)  # all queued commands were cancelled
 
     def _execute_commands(self, taken: list[Request]) -> None:
-        """Execute requests in one transaction; none at all: what opens the machine."""
+        """Execute requests in one transaction. An empty list runs the state machine's ``open``."""
         machine, limits = self._machine, self._limits
         left_bytes, short = limits.short_job_bytes, bool(taken)
         jobs: list[Callable[[Session], Any]] = []
@@ -287,7 +294,7 @@ class Pipeline:
         self._command_bytes = limits.short_job_bytes - left_bytes
         if self._budget is not None:
             self._budget.reserve()
-        elif machine.remembers:  # once in the log and once in the file
+        elif machine.remembers:  # the data is written twice, to the log and to the file
             self._ledger.expect_keys(2 * self._command_bytes)
         batch = partial(
             self._hosted.db.execute_batch,
@@ -330,7 +337,7 @@ class Pipeline:
         run = hosted.writer.run_short if short else hosted.writer.run
         future = run(job)
         done = partial(self._executed, self._epoch, hosted.batch_number, taken)
-        if future.done() and not self._nested:  # it ran here: what follows need not wait for a turn
+        if future.done() and not self._nested:  # it ran inline, so continue in this iteration
             self._nested = True
             try:
                 done(future)
@@ -342,10 +349,11 @@ class Pipeline:
     async def _ship(
         self, number: int, taken: list[Request], outcome: BatchOutcome, note: bytes
     ) -> None:
-        """Propose a transaction part by part; with the last it is like any other (rule 24).
+        """Propose a large transaction as several entries (invariant "multi-part transactions").
 
-        A few are under way at once, so that others' entries find their place between them, and no
-        member has more of them in memory. Until the end this database executes nothing else.
+        Only a few parts are in flight at a time, which bounds every member's memory and lets the
+        entries of other databases interleave. This database executes nothing else until the last
+        part is proposed.
         """
         hosted, term, epoch, changed = self._hosted, self.term, self._epoch, outcome.batch
         assert isinstance(changed, frames.LargeCommit)
@@ -362,14 +370,14 @@ class Pipeline:
         for at in range(total):
             if len(proposed) >= self._limits.parts_in_flight:
                 await self._applied.wait(proposed.popleft())
-            if epoch != self._epoch:  # the pages are being taken back
+            if epoch != self._epoch:  # the transaction is being rolled back
                 return
             data = await hosted.writer.run(partial(encoded, at))
-            while epoch == self._epoch:  # else stop() has answered, and ordered a rollback
+            while epoch == self._epoch:  # otherwise ``stop`` has failed the requests
                 index = self._driver.propose(term, data, hosted if at + 1 == total else None)
                 if index is not None:
                     break
-                await asyncio.sleep(_RETRY_S)  # the leadership goes elsewhere, or stays after all
+                await asyncio.sleep(_RETRY_S)  # a leadership transfer is in progress and may fail
             else:
                 return
             proposed.append(index)
@@ -382,7 +390,7 @@ class Pipeline:
     def _executed(
         self, epoch: int, number: int, taken: list[Request], done: asyncio.Future[Executed]
     ) -> None:
-        """A batch has run. An error in a callback would only be logged, and the answers lost."""
+        """Handle a finished batch. Errors stop the replica, as the event loop would only log them."""
         if done.cancelled():
             return
         error = done.exception()
@@ -390,15 +398,15 @@ class Pipeline:
             if error is not None and not isinstance(error, BatchTooLarge):
                 self._tasks.fail(error)
                 if self._hosted.damage.pages and epoch == self._epoch:
-                    self._refused(self._hosted)  # whoever leads next has another file
-            elif epoch == self._epoch:  # else stop() has answered, and ordered a rollback
+                    self._refused(self._hosted)  # the next leader has an intact file
+            elif epoch == self._epoch:  # otherwise ``stop`` has failed the requests
                 if error is None and done.result()[0].batch is not None and not done.result()[2]:
                     outcome, note, _ = done.result()
                     self._tasks.spawn(self._ship(number, taken, outcome, note))
                     return
                 self._executing = None
                 if error is not None:
-                    self._count_finished(number)  # the rerun may be long in coming, or never come
+                    self._count_finished(number)  # the retry may come much later, or never
                     self._split(taken)
                 else:
                     self._ran(number, taken, *done.result())
@@ -410,7 +418,7 @@ class Pipeline:
             self._tasks.fail(failure)
 
     def _split(self, taken: list[Request]) -> None:
-        """The batch would not fit an entry: nothing ran; try fewer commands, then more again."""
+        """Requeue a batch that was too large for one entry, and halve the batch size for now."""
         if len(taken) == 1:
             fail(taken[0].answer, RequestTooLarge())
             self._batch_max = self._limits.batch_commands_max
@@ -435,14 +443,14 @@ class Pipeline:
         if index is None:
             for request in taken:
                 fail(request.answer, NotLeader())
-            # Not this pipeline's batch any more, but it changed the WAL: roll it back.
+            # The batch has changed the WAL, so it must be rolled back.
             self._refused(hosted)
             return
         self._charge(index, len(data))
         self._proposed(number, taken, outcome, note, index)
 
     def _charge(self, index: int, logged_bytes: int) -> None:
-        """Count a proposed batch against the members' disks."""
+        """Charge the disk space of a proposed batch to the space ledger."""
         if self._budget is not None:
             self._budget.charge(index)
         else:
@@ -452,16 +460,20 @@ class Pipeline:
     def _proposed(
         self, number: int, taken: list[Request], outcome: BatchOutcome, note: bytes, index: int
     ) -> None:
-        """All pages of a batch are on their way to the others."""
+        """Record a batch as speculative, now that its last entry is proposed."""
         if self._machine.placed is not None:
             self._machine.placed(outcome.results, index, True)
-        at, results = outcome.position, outcome.results if taken else []  # none for the opening
+        at, results = outcome.position, outcome.results if taken else []  # opening has no results
         self._hosted.speculate(
             Speculation(self.term, index, at, note, number, taken, results, self._committed)
         )
 
     def _answer_unchanged(self, number: int, taken: list[Request], results: list[Any]) -> None:
-        """No frames: the answers rest on earlier batches and on still being the leader (rule 4)."""
+        """Resolve a batch that changed no pages, and therefore needs no log entry.
+
+        Its results are valid once earlier batches have committed and a read barrier has confirmed
+        the leadership (invariant "respond after commit").
+        """
         if self._machine.placed is not None:
             self._machine.placed(results, self._hosted.newest_frames, False)
         self._count_finished(number)
@@ -474,8 +486,8 @@ class Pipeline:
 
         def confirmed(error: Exception | None) -> None:
             if error is None and epoch != self._epoch:
-                # The round was begun again under another leadership, which may have moved on
-                # before these requests arrived. They wrote nothing, so they may be sent there.
+                # The barrier was confirmed under a later leadership, so the results may be stale.
+                # These requests wrote nothing, so they can safely be sent to the new leader.
                 error = NotLeader()
             elif error is None and rests_on is not None and not rests_on.answered:
                 rests_on.requests += taken
@@ -487,20 +499,20 @@ class Pipeline:
                 else:
                     fail(request.answer, error)
 
-        # Others may come in this moment, with no batch to wait for.
+        # Expect one more command, because new ones may arrive with no batch to queue behind.
         self._gathering.committed(len(taken), 1 + len(self._queue.waiting))
-        # Both are needed. The batch below may be acknowledged by messages sent before these
-        # requests arrived, so its commitment alone does not prove that we still led then.
+        # The commit of the previous batch is not enough. It may be acknowledged by messages sent
+        # before these requests arrived, so it does not prove that this member still led then.
         self._barrier.join(confirmed)
 
     def _count_finished(self, number: int) -> None:
-        """Batches below the oldest uncommitted one are finished; ``number`` was the last run."""
+        """Mark all batches before the oldest uncommitted one as finished, or all up to ``number``."""
         speculation = self._hosted.speculation
         self._hosted.finished(speculation[0].number - 1 if speculation else number)
 
-    # --- answering --------------------------------------------------------------------------
+    # --- responding -------------------------------------------------------------------------------
     def _committed(self, batch: Speculation) -> None:
-        """A batch that was executed here is committed and applied: answer it."""
+        """Resolve the requests of a batch that has been committed and applied."""
         batch.answered = True
         hosted, requests = self._hosted, batch.requests
         self._count_finished(hosted.batch_number - (self._executing is not None))
@@ -510,7 +522,7 @@ class Pipeline:
         if not self._opened:
             self._machine_opened()
         self.pump()
-        if not hosted.speculation:  # else these answers would keep the next batch from leaving
+        if not hosted.speculation:  # otherwise flushing now would delay the next batch
             for deliver in {request.answer.deliver for request in requests}:
                 if deliver is not None:
                     deliver()

@@ -16,7 +16,7 @@ from dqlite_py.replica.env import ReplicaEnv
 
 
 def core_config(env: ReplicaEnv, log: LogView, *, stands_in: bool = False) -> Config:
-    """Return the settings of a member's core; those of a witness ``stands_in``."""
+    """Return the Raft configuration of a server or a witness."""
     limits = env.limits
     return Config(
         id=env.member_id,
@@ -41,7 +41,7 @@ def core_config(env: ReplicaEnv, log: LogView, *, stands_in: bool = False) -> Co
 
 
 class LogView:
-    """A raft.LogReader over RaftStorage whose snapshots come from the SnapshotSource."""
+    """The Raft core's view of the log: ``RaftStorage`` plus a function that provides snapshots."""
 
     def __init__(self, storage: RaftStorage, snapshot: Callable[[int], Snapshot]) -> None:
         self._snapshot = snapshot
@@ -52,5 +52,5 @@ class LogView:
         self.last_index: Callable[[], int] = storage.last_index
 
     def snapshot(self, to: int) -> Snapshot:
-        """Return a snapshot for a member; raises SnapshotTemporarilyUnavailable meanwhile."""
+        """Return a snapshot for member ``to``, or raise SnapshotTemporarilyUnavailable."""
         return self._snapshot(to)

@@ -1,4 +1,4 @@
-"""Whom this member reaches and who reaches it, and what is done about those who are missing."""
+"""Reachability of the other members, with diagnoses and advice for the operator."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.env import ReplicaEnv
 
 PATIENCE_S: Final = 3.0
-"""What lasts no longer belongs to starting, stopping and electing."""
+"""Shorter outages are normal during restarts and elections, and are not reported."""
 
 
 IF_MAJORITY_GONE: Final = (
@@ -32,32 +32,32 @@ IF_HANDSHAKE_FAILS: Final = (
 
 
 class Absences:
-    """The members to which no connection stands, and why; each is told once it lasts."""
+    """Tracks the members that cannot be reached, and logs a warning when an outage lasts."""
 
     def __init__(self, env: ReplicaEnv) -> None:
         self._env = env
-        self._missing: dict[int, tuple[float, str]] = {}  # since when, and the last reason
+        self._missing: dict[int, tuple[float, str]] = {}  # the start time and the latest reason
         self._told: dict[int, tuple[str, str]] = {}  # the last reason and remedy logged
 
     def connect(self, transport: PeerTransport, raw: RawNode) -> None:
-        """Provide the parts whose state decides which remedy applies; call before ``check``."""
+        """Set the components whose state determines the advice. Call this before any other method."""
         self._transport = transport
         self._raw = raw
 
     def lost(self, member_id: int, reason: str) -> None:
-        """There is no connection, and this is why; again when the reason changes."""
+        """Record that a member is disconnected, or update the reason."""
         since_s, _ = self._missing.get(member_id, (self._env.clock.now_s(), ""))
         self._missing[member_id] = since_s, reason
 
     def back(self, member_id: int) -> None:
-        """The connection stands."""
+        """Record that a member is connected again."""
         self._missing.pop(member_id, None)
         self._told.pop(member_id, None)
 
     def check(self) -> None:
-        """Warn of members that have been missing for long, once, and again when the reason changes.
+        """Log a warning for each lasting outage, and again if its reason or remedy changes.
 
-        Costs nothing while there are none; to be called every tick.
+        Call this every tick. It is cheap while all members are reachable.
         """
         if not self._missing:
             return
@@ -65,7 +65,7 @@ class Absences:
         for member_id, (since_s, reason) in list(self._missing.items()):
             member = self._env.history.latest.catalog.member(member_id)
             if member is None:
-                self.back(member_id)  # it has left
+                self.back(member_id)  # the member was removed
             elif now_s - since_s >= PATIENCE_S:
                 remedy = self._remedy(member_id)
                 if self._told.get(member_id) == (reason, remedy):
@@ -82,7 +82,7 @@ class Absences:
                 )
 
     def _remedy(self, member_id: int) -> str:
-        """Return the advice for a missing member; a destructive step only where it applies."""
+        """Return the advice for an unreachable member, with a destructive step only if it applies."""
         if member_id in self._transport.listening():
             return IF_HANDSHAKE_FAILS
         catalog = self._env.history.latest.catalog
@@ -97,10 +97,10 @@ class Absences:
         return f"start it, wherever it is now; {advice}"
 
     def without_quorum(self) -> str:
-        """Return the advice for a member that is not connected to a majority.
+        """Return the advice for this member when it is not connected to a quorum.
 
-        A reset is offered only if this member can be reset and no missing member shows a sign of
-        life: a failed handshake, or a connection in the other direction.
+        A reset is offered only if this member can be reset and no unreachable member shows a sign
+        of life, such as a failed handshake or an inbound connection.
         """
         catalog, transport = self._env.history.latest.catalog, self._transport
         alive = (transport.listening() | transport.inbound_members()) - transport.connected()
@@ -113,21 +113,21 @@ class Absences:
         return IF_WITNESS_ALONE if own is not None and own.is_witness else IF_MAJORITY_GONE
 
     def reason(self, member: Member) -> str:
-        """Return why a member is missing, with the address that was dialled."""
+        """Return why a member is unreachable, including the address that was dialed."""
         default = f"{','.join(member.peer_urls)}: not reached yet"
         return self._missing.get(member.id, (0.0, default))[1]
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Why something does not happen, and what an operator can do about it."""
+    """The reason why a member is not serving yet, and what an operator can do about it."""
 
     reason: str
     remedy: str
 
 
 class Neighbours:
-    """The other members as this one sees them. Event loop only."""
+    """This member's view of its peers: their protocol versions and reachability. Event loop only."""
 
     def __init__(
         self,
@@ -137,7 +137,7 @@ class Neighbours:
         absences: Absences,
         spoken: Versions,
     ) -> None:
-        """``spoken`` is what this member speaks of the peer protocol."""
+        """``own_versions`` is the range of peer protocol versions that this member supports."""
         self._env = env
         self.member_id = env.member_id
         self.raw = raw
@@ -147,13 +147,13 @@ class Neighbours:
 
     @property
     def catalog(self) -> Catalog:
-        """Who is a member, as applied here."""
+        """The catalog at this member's applied index."""
         return self._env.history.latest.catalog
 
     def spoken_by_all(self) -> int:
-        """Return the highest version of the peer protocol that all members speak, as last heard.
+        """Return the highest peer protocol version that all members reported when last connected.
 
-        The lowest is assumed of a member that has not connected since this one started.
+        The lowest version is assumed for a member that has not connected since this one started.
         """
         introductions = self.transport.introductions()
         others = [one.id for one in self.catalog.members if one.id != self.member_id]
@@ -162,7 +162,7 @@ class Neighbours:
         return min([self._spoken.highest, *heard]) if all_heard else self._spoken.lowest
 
     def members_before(self, version: int) -> list[Member]:
-        """Return who does not speak this version, as last heard since this member started."""
+        """Return the other members that are not known to support this peer protocol version."""
         said = self.transport.introductions()
         return [
             one
@@ -171,7 +171,7 @@ class Neighbours:
         ]
 
     def has_older_than(self, version: int) -> bool:
-        """Whether a member was heard, when it last connected, that does not speak ``version``."""
+        """Return whether any member reported a version below ``version`` when it last connected."""
         introductions = self.transport.introductions()
         return any(
             introductions[one.id].version < version
@@ -180,7 +180,7 @@ class Neighbours:
         )
 
     def why_not_ready(self) -> Wait:
-        """Return what this member waits for if it does not serve yet."""
+        """Return the most likely reason why this member is not serving yet, with a remedy."""
         catalog, leader_id = self.catalog, self.raw.leader_id
         reached = self.transport.connected() | {self.member_id}
         own, leader = catalog.member(self.member_id), catalog.member(leader_id)

@@ -1,8 +1,9 @@
-"""Linearizable reads on any member: batched ReadIndex rounds (Raft dissertation section 6.4).
+"""The applied index, and linearizable reads through batched ReadIndex rounds.
 
-All readers that arrive while a round is under way join the next one, because a round answers only
-for what was acknowledged before it began. The reads have not run yet, so a lost round may be begun
-again: with a new context if the leader has changed, else with the same, for its answer may be late.
+See section 6.4 of the Raft dissertation. A round covers only the writes acknowledged before it
+began, so readers that arrive during a round join the next one. Their reads have not run yet, so a
+lost round can be retried. It gets a new context if the leader has changed; otherwise it keeps its
+context, because the response may only be late.
 """
 
 from __future__ import annotations
@@ -19,31 +20,31 @@ from dqlite_py.seams import Clock
 
 
 class AppliedIndex:
-    """The last index whose effect readers see, and those who wait for it to move."""
+    """The last log index whose effect readers can see, and the callbacks that wait for it."""
 
     def __init__(self, index: int) -> None:
         self.index = index
-        # Held while entries are applied; a snapshot or a checkpoint's sample takes it to stand
+        # Held while entries are applied. A snapshot or a checkpoint takes it to observe the state
         # between two entries.
         self.lock = asyncio.Lock()
         self._sequence = 0
         self._waiters: list[tuple[int, int, Callable[[], None]]] = []
-        self.hurry: Callable[[], None] | None = None  # told that somebody waits from now on
+        self.hurry: Callable[[], None] | None = None  # ends any batching delay
 
     @property
     def awaited(self) -> bool:
-        """Whether somebody waits for it to move."""
+        """Whether any callback is waiting for a later index."""
         return bool(self._waiters)
 
     def advance(self, index: int) -> None:
-        """Move forward to ``index`` and call those who waited for it, in order."""
+        """Advance to ``index``, and run the callbacks that waited for it in index order."""
         assert index >= self.index, (index, self.index)
         self.index = index
         while self._waiters and self._waiters[0][0] <= index:
             heapq.heappop(self._waiters)[2]()
 
     def when(self, index: int, callback: Callable[[], None]) -> None:
-        """Call ``callback`` as soon as ``index`` is applied; at once if it is."""
+        """Call ``callback`` when ``index`` is applied, or immediately if it already is."""
         if index <= self.index:
             callback()
             return
@@ -53,7 +54,7 @@ class AppliedIndex:
             self.hurry()
 
     async def wait(self, index: int) -> None:
-        """Return when ``index`` is applied."""
+        """Wait until ``index`` is applied."""
         if index <= self.index:
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -74,7 +75,7 @@ class _Round:
 
 
 class ReadBarrier:
-    """Joins readers into rounds. Event loop only."""
+    """Batches linearizable reads into ReadIndex rounds. Event loop only."""
 
     def __init__(
         self,
@@ -86,7 +87,7 @@ class ReadBarrier:
         begin: Callable[[bytes], None],
         when_applied: Callable[[int, Callable[[], None]], None],
     ) -> None:
-        """``prefix`` makes contexts unique among members and process lives."""
+        """``prefix`` makes the contexts of rounds unique across members and restarts."""
         self._clock = clock
         self._prefix = prefix
         self._timeout_s = timeout_s
@@ -96,18 +97,18 @@ class ReadBarrier:
         self._sequence = 0
         self._waiting: list[tuple[float, Done]] = []
         self._round: _Round | None = None
-        self._confirmed: list[_Round] = []  # by the leader, but not applied here yet
+        self._confirmed: list[_Round] = []  # confirmed by the leader, but not yet applied locally
         self._scheduled = False
-        # Whether others came with the last reader: a lone one's round begins at once.
+        # Whether the last reader had concurrent ones. If not, the next round starts without delay.
         self._crowd = True
-        self.failed = 0  # readers that no round confirmed in time
-        self.slow = 0  # rounds that had to be begun again because nobody answered
+        self.failed = 0
+        self.slow = 0  # rounds that were resent for lack of a response
 
     def join(self, done: Done) -> None:
-        """Call ``done(None)`` once a round begun after now is confirmed and applied here.
+        """Call ``done(None)`` when a round that starts after this call is confirmed and applied.
 
-        ``done(RequestTimeout())`` if that takes longer than the request timeout, and at once
-        ``done(TooManyRequests())`` if too many wait already.
+        ``done`` receives RequestTimeout if that takes longer than the request timeout, and
+        immediately receives TooManyRequests if too many readers are waiting.
         """
         if self._held() >= self._most_waiting:
             done(TooManyRequests())
@@ -117,7 +118,7 @@ class ReadBarrier:
             self._start_soon()
 
     def _held(self) -> int:
-        """How many readers wait, wherever they stand."""
+        """Return the number of waiting readers in all stages."""
         held = len(self._waiting)
         if self._round is not None:
             held += len(self._round.readers)
@@ -126,7 +127,7 @@ class ReadBarrier:
         return held
 
     def wait(self) -> Answer[None]:
-        """Like ``join``, with an answer to come; for clients' reads, which may come one by one."""
+        """Like ``join``, but return a promise. A reader without concurrent ones starts immediately."""
         answer: Answer[None] = Answer()
         first = not (self._crowd or self._scheduled)
         self.join(answer.end)
@@ -135,14 +136,14 @@ class ReadBarrier:
         return answer
 
     def _start_soon(self) -> None:
-        """Everything that arrives in this turn of the event loop shares the round."""
+        """Schedule a round for all readers that arrive in this event loop iteration."""
         if not self._scheduled:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._turn)
 
     def _turn(self) -> None:
         self._scheduled = False
-        self._crowd = len(self._waiting) > int(self._crowd)  # a lone one is not here any more
+        self._crowd = len(self._waiting) > int(self._crowd)  # a single reader has left already
         self._start()
 
     def _start(self) -> None:
@@ -158,10 +159,10 @@ class ReadBarrier:
         self._begin(context)
 
     def confirmed(self, context: bytes, index: int) -> None:
-        """A ReadState came out of the core."""
+        """Handle a ReadState from the core: release the round's readers once ``index`` is applied."""
         current = self._round
         if current is None or current.context != context:
-            return  # an abandoned round
+            return  # the round was abandoned
         self._round = None
         self._confirmed.append(current)
 
@@ -174,14 +175,14 @@ class ReadBarrier:
         self._start()
 
     def restart(self) -> None:
-        """Leadership moved: an unconfirmed round may never be answered; begin it anew."""
+        """Restart the unconfirmed round after a leader change, since it may never get a response."""
         if self._round is not None:
             self._waiting[:0] = self._round.readers
             self._round = None
-            self._start_soon()  # not now: whoever noticed is amid the consequences
+            self._start_soon()  # not immediately: the caller is still handling the change
 
     def check(self) -> None:
-        """Expire readers and repeat an unanswered round; called a few times a second."""
+        """Fail readers that have timed out, and resend an unconfirmed round. Call it every tick."""
         now_s = self._clock.now_s()
         self._waiting = self._expire(self._waiting, now_s)
         for confirmed in self._confirmed:
@@ -199,7 +200,7 @@ class ReadBarrier:
             self._begin(current.context)
 
     def fail(self, error: Exception) -> None:
-        """The replica stops: answer everybody."""
+        """Fail all waiting readers with ``error``, because the replica is stopping."""
         readers = self._waiting + (self._round.readers if self._round else [])
         for confirmed in self._confirmed:
             readers += confirmed.readers

@@ -1,12 +1,12 @@
-"""Who reads next: connections take turns on a database's reader threads, by the time they took.
+"""Fair scheduling of a database's reader threads among users and client connections.
 
-Start-time fair queueing (Goyal, Vin and Cheng, 1996): each asker has a clock of its own that moves
-by what its reads cost, and the one whose clock is furthest behind is next. An asker that was away
-begins at the present, so that nobody saves turns up. One whose client leaves its answers untaken
-has no turn until that has caught up.
+Connections share the threads by start-time fair queueing (Goyal, Vin and Cheng, 1996). Each
+connection has a virtual clock that advances by the duration of its reads, and the connection with
+the lowest clock runs next. A connection that was idle restarts at the current virtual time, so it
+cannot accumulate credit. A connection with unsent responses is skipped until its client catches up.
 
-Users share the threads before their connections do, so more connections give a user no more time.
-A free thread goes to the user with the fewest running reads, then to the one whose reads have taken
+Users share the threads before their connections do, so more connections give a user no more time. A
+free thread goes to the user with the fewest running reads, then to the one whose reads have taken
 the least time.
 """
 
@@ -30,16 +30,16 @@ from dqlite_py.sqlite.readers import Stop
 
 T = TypeVar("T")
 
-MOST_WAITING = 10_000  # reads of all askers; the longest queue gives one up for one more
-ATTEMPTS_MAX = 5  # of a read that is interrupted
-LONG_READ_S = 0.025  # askers whose reads take longer leave one thread to the others
-LEAST_COST_S = 0.0001  # of a read, for its own sake
-MAX_IDLE_USERS = 64  # whose clocks are remembered
+MOST_WAITING = 10_000  # in total; beyond it, the longest queue loses a read
+ATTEMPTS_MAX = 5  # of a read that keeps being interrupted
+LONG_READ_S = 0.025  # connections with slower reads leave one thread free for others
+LEAST_COST_S = 0.0001  # the fixed overhead that every read is charged
+MAX_IDLE_USERS = 64  # whose virtual clocks are retained
 _PRIORITY = attrgetter("running", "clock_s")
 
 
 class _Asker:
-    """One connection's waiting reads."""
+    """The waiting reads and the virtual clock of one client connection."""
 
     __slots__ = ("_client", "clock_s", "cost_s", "queued", "waiting")
 
@@ -48,7 +48,7 @@ class _Asker:
         self.waiting: deque[_Read[Any]] = deque()
         self.queued = False
         self.clock_s = 0.0
-        self.cost_s = LEAST_COST_S  # what a read is expected to take
+        self.cost_s = LEAST_COST_S  # the expected duration of the next read
 
     @property
     def is_long(self) -> bool:
@@ -56,31 +56,31 @@ class _Asker:
 
     @property
     def behind(self) -> Client | None:
-        """The client that must take other answers first; None: it need not."""
+        """The client, if it must first receive earlier responses; otherwise None."""
         client = None if self._client is None else self._client()
         return client if client is not None and client.behind else None
 
     def took(self, seconds: float, expected_s: float) -> None:
-        """Learn from a read: at once that they are long, slowly that they are short."""
+        """Charge a finished read. The cost estimate rises immediately but falls gradually."""
         cost_s = max(seconds, LEAST_COST_S)
         self.clock_s += cost_s - expected_s
         self.cost_s = max(cost_s, (self.cost_s + cost_s) / 2)
 
 
 class Attempts:
-    """How often one read has begun; what is interrupted too often is given up."""
+    """Counts the interruptions of one read, and ends it after too many."""
 
     def __init__(self) -> None:
         self._interrupted = 0
         self._stop = Stop()
 
     def begin(self, stop: Stop) -> None:
-        """(reader thread) Once interrupted, a read is spared while there is room for writes."""
+        """(reader) Start an attempt. A retry is interrupted only if the WALs are full."""
         stop.spared = self._interrupted > 0
         self._stop = stop
 
     def failed(self) -> None:
-        """ReadInterrupted was raised; raise ReadOvertaken if that was the last attempt."""
+        """Count a ReadInterrupted error. Raises ReadOvertaken if that was the last attempt."""
         self._interrupted += self._stop.interrupted
         self._stop = Stop()
         if self._interrupted == ATTEMPTS_MAX:
@@ -88,7 +88,7 @@ class Attempts:
 
 
 class _Read(Generic[T]):
-    """One read, waiting or under way."""
+    """One read that is waiting or running."""
 
     __slots__ = ("asker", "done", "job", "stop", "user")
 
@@ -100,12 +100,12 @@ class _Read(Generic[T]):
         self.stop = Stop()
 
     def run(self) -> T:
-        """(reader thread) Do it."""
+        """(reader) Run the read's job."""
         return self.job(self.stop)
 
 
 class _User:
-    """The waiting reads of one user, ordered by the clocks of the user's connections."""
+    """The waiting reads of one user, ordered by the virtual clocks of the user's connections."""
 
     def __init__(self, max_threads: int, serve: Callable[[], None]) -> None:
         """``serve`` is called when a read that was held back may start."""
@@ -113,17 +113,17 @@ class _User:
         self._serve = serve
         self._askers: WeakKeyDictionary[Any, _Asker] = WeakKeyDictionary()
         self._nobody = _Asker()
-        # Askers with reads waiting, each once, by their clocks; those of long reads apart.
+        # Heaps of the connections with waiting reads, by clock: one for fast reads, one for slow.
         self._quick: list[tuple[float, int, _Asker]] = []
         self._long: list[tuple[float, int, _Asker]] = []
-        self._held_back: dict[_Asker, None] = {}  # whose clients are behind
+        self._held_back: dict[_Asker, None] = {}  # connections with unsent responses
         self._ties = count()
-        self._now_s = 0.0  # the clock of the asker that was served last
+        self._now_s = 0.0  # the clock of the connection that was served last
         self.clock_s = 0.0  # the thread time that this user's finished reads have taken
         self.waiting = self.running = self.long_running = 0
 
     def asker(self) -> _Asker:
-        """Return the state of the connection whose request is being served."""
+        """Return the queue of the connection whose request is being served."""
         key = ASKER.get()
         if key is None:
             return self._nobody
@@ -144,7 +144,7 @@ class _User:
         return [*(one[2] for one in (*self._quick, *self._long)), *self._held_back]
 
     def take_next(self) -> _Read[Any] | None:
-        """Remove and return the read whose turn it is; None if no read may start now."""
+        """Remove and return this user's next read, or None if no read may start now."""
         asker = self._next() if self.running < self.max_threads else None
         if asker is None:
             return None
@@ -162,13 +162,13 @@ class _User:
         heapq.heappush(heap, (asker.clock_s, next(self._ties), asker))
 
     def _next(self) -> _Asker | None:
-        """Take the asker whose turn it is out of its queue."""
+        """Remove and return the connection that runs next, or None."""
         quick, long = self._quick, self._long
         for heap in (quick, long):
             while heap:
                 asker = heap[0][2]
                 if not asker.waiting:
-                    asker.queued = False  # all that it wanted was given up
+                    asker.queued = False  # all of its reads were cancelled
                 elif (client := asker.behind) is not None:
                     self._held_back[asker] = None
                     client.when_caught_up(partial(self._caught_up, asker))
@@ -194,25 +194,26 @@ class _User:
 
 
 class ReadTurns:
-    """The reads of one database, waiting for its reader threads. Event loop only.
+    """Schedules the reads of one database fairly on its reader threads. Event loop only.
 
-    A thread has one read at a time, so what waits can still be put in another order or dropped.
+    Each thread is given only one read at a time, so waiting reads can still be reordered or
+    dropped.
     """
 
     def __init__(self, workers: Sequence[Worker]) -> None:
         self._idle = deque(workers)
         self._threads = len(workers)
-        self._users = {"": _User(self._threads, self._serve)}  # "": reads of no known user
+        self._users = {"": _User(self._threads, self._serve)}  # "" is for reads without a user
         self._now_s = 0.0  # the clock of the user that was served last
         self._running: dict[_Read[Any], None] = {}
         self.waiting = 0
 
     async def run(self, job: Callable[[Stop], T]) -> T:
-        """Run ``job`` on a reader thread when it is its asker's turn; raise what it raises.
+        """Run ``job`` on a reader thread when its connection is scheduled, and return its result.
 
-        Cancelled while it waits it never begins; while it runs, ``Stop.wanted`` is set, which ends
-        its query. Raises TooManyRequests when too many wait, ReadInterrupted if ``close`` comes
-        first.
+        A job that is cancelled while waiting never starts. Cancelling a running job sets its
+        ``Stop``, which ends the query. Raises TooManyRequests if too many reads are waiting, or
+        ReadInterrupted if the scheduler is closed first.
         """
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         user = self._user()
@@ -229,13 +230,13 @@ class ReadTurns:
             raise
 
     def close(self) -> None:
-        """Fail every read that has not begun with ReadInterrupted."""
+        """Fail every read that has not started with ReadInterrupted."""
         for user in self._users.values():
             for asker in user.queued():
                 while asker.waiting:
                     self._refuse_last(asker, ReadInterrupted())
 
-    # --- who waits --------------------------------------------------------------------------
+    # --- queueing ---------------------------------------------------------------------------------
     def _user(self) -> _User:
         tenant = TENANT.get()
         name = "" if tenant is None else tenant.user
@@ -275,12 +276,12 @@ class ReadTurns:
         try:
             read.asker.waiting.remove(read)
         except ValueError:
-            read.stop.wanted = True  # a thread has it
+            read.stop.wanted = True  # the read is already running
         else:
             read.user.waiting -= 1
-            self.waiting -= 1  # its asker keeps its place, perhaps for nothing
+            self.waiting -= 1  # its connection stays in the heap until it is popped
 
-    # --- who is served ----------------------------------------------------------------------
+    # --- dispatching ------------------------------------------------------------------------------
     def _serve(self) -> None:
         while self._idle and self.waiting:
             users: Iterable[_User] = self._users.values()
@@ -329,7 +330,7 @@ def _queue_length(asker: _Asker) -> int:
 
 
 def _pass_on(result: asyncio.Future[Any], done: asyncio.Future[Any]) -> None:
-    """Give a worker's result to who waits for it, if anybody still does."""
+    """Copy a worker's result or exception to the caller's future, unless that is already done."""
     if result.cancelled():
         done.cancel()
         return

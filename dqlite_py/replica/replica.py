@@ -1,7 +1,7 @@
-"""A running replica: core, disk, databases and network under one roof.
+"""The running replica, as the layers above it see it.
 
-The parts are built and wired in ``assembly``; this class owns their tasks and is the face that the
-layers above see (``contract.ReplicaPort``).
+``assembly`` builds and connects the components. ``Replica`` runs their tasks and implements
+``contract.ReplicaPort``.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class DatabaseCheck:
-    """What a look at one database found; ``problems`` is empty when it is sound."""
+    """The result of checking one database. ``problems`` is empty if the database is intact."""
 
     name: str
     problems: list[str]
@@ -41,7 +41,10 @@ class DatabaseCheck:
 
 
 class Replica:
-    """One member of the cluster. Event loop only; see contract.ReplicaPort for the promises."""
+    """One running member of the cluster. Event loop only.
+
+    ``contract.ReplicaPort`` documents the guarantees of its methods.
+    """
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
@@ -61,13 +64,13 @@ class Replica:
         self.why_not_ready = parts.neighbours.why_not_ready
         self._applied = parts.applied
         self._learner_in: tuple[Catalog | None, bool] = None, True
-        self._in_use_bytes = 0  # of the primary database, when last looked at
+        self._in_use_bytes = 0  # of the primary database, when last measured
 
-    # --- life -------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
     async def run(self, listening: Callable[[], None] | None = None) -> None:
-        """Run until cancelled or until something fails that the replica must not survive.
+        """Run the replica until it is cancelled or a fatal error occurs, which is then raised.
 
-        ``listening`` is called once peers can connect. Raises what failed.
+        ``listening`` is called once peers can connect.
         """
         parts = self._parts
         try:
@@ -83,7 +86,7 @@ class Replica:
                 tasks.create_task(parts.tasks.failure())
                 await parts.changes.check_replayed()
                 if parts.raw.conf_state.voters == (self.member_id,):
-                    parts.raw.campaign()  # nobody else could win; do not wait for a timeout
+                    parts.raw.campaign()  # the only voter need not wait for an election timeout
                 parts.driver.kick()
         except BaseExceptionGroup as group:
             raise group.exceptions[0] from None
@@ -94,11 +97,11 @@ class Replica:
             parts.leadership.stop()
 
     async def ready(self) -> None:
-        """Return when the primary database is open here."""
+        """Wait until the primary database is open on this member."""
         await self._parts.databases.primary_open.wait()
 
     async def close(self) -> None:
-        """Close databases and threads; ``run`` has ended. Nothing is checkpointed."""
+        """Close the databases and threads, without a checkpoint. Call this after ``run`` has ended."""
         parts = self._parts
         for hosted in parts.databases.hosted:
             if hosted.rolling_back:
@@ -109,10 +112,10 @@ class Replica:
         parts.env.files.close()
 
     async def removed(self) -> None:
-        """Return when this member has been removed from the cluster."""
+        """Wait until this member has been removed from the cluster."""
         await self._parts.changes.removed_here.wait()
 
-    # --- who we are -------------------------------------------------------------------------
+    # --- identity and status ----------------------------------------------------------------------
     @property
     def member_id(self) -> int:
         """This member's id."""
@@ -127,8 +130,8 @@ class Replica:
     def lineage(self) -> tuple[int, int]:
         """The id of the cluster that this one branched from, and the index of the branch point.
 
-        Both are 0 if the cluster has no recorded parent. A joining member knows them once it is
-        ``ready``.
+        Both are 0 if the cluster has no recorded parent. A joining member knows them once
+        ``wait_ready`` has returned.
         """
         catalog = self._parts.history.latest.catalog
         return catalog.parent_id, catalog.branch_index
@@ -144,31 +147,32 @@ class Replica:
 
     @property
     def leader_id(self) -> int:
-        """The leader known to this member, 0 if none."""
+        """The id of the leader, or 0 if this member knows of none."""
         return self._parts.raw.leader_id
 
     @property
     def election_timeout_s(self) -> float:
-        """After how long without a leader members campaign; it grows with their distance."""
+        """How long a member waits without a leader before it campaigns. It grows with the RTT."""
         return self._parts.driver.election_timeout_s
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member executes writes now."""
+        """Whether this member is the leader and is ready to execute writes."""
         return self._parts.leadership.serving
 
     @property
     def is_learner(self) -> bool:
         """Whether this member is a learner."""
         catalog = self._parts.history.latest.catalog
-        if catalog is not self._learner_in[0]:  # every call of a follower asks
+        # cached, because a follower checks this for every request.
+        if catalog is not self._learner_in[0]:
             member = catalog.member(self.member_id)
             self._learner_in = catalog, member is None or member.is_learner
         return self._learner_in[1]
 
     @property
     def applied_index(self) -> int:
-        """The last log index whose effect is visible to readers here."""
+        """The last log index whose effect is visible to local readers."""
         return self._applied.index
 
     @property
@@ -178,10 +182,10 @@ class Replica:
         return hosted.db.size_bytes if hosted is not None else 0
 
     def status(self) -> Status:
-        """Return the current status."""
+        """Return this member's current Raft state and database size."""
         raw, hosted = self._parts.raw, self._parts.databases.primary
         if hosted is not None and hosted.sql_open:
-            with suppress(ReadInterrupted):  # a rollback has the connection: the last value does
+            with suppress(ReadInterrupted):  # during a rollback, report the previous value
                 self._in_use_bytes = hosted.db.size_in_use_bytes()
         return Status(
             member_id=self.member_id,
@@ -202,9 +206,9 @@ class Replica:
         return list(self._parts.history.latest.catalog.members)
 
     def member_versions(self) -> dict[int, str]:
-        """Return the version of this program that each connected member runs, this one included.
+        """Return the release that each connected member runs, including this one, by member id.
 
-        Members of versions that do not say it yet are left out.
+        Members whose release does not report its version are omitted.
         """
         transport, settings = self._parts.transport, self._parts.settings
         connected = transport.connected() | transport.inbound_members()
@@ -216,9 +220,10 @@ class Replica:
         return known | ({self.member_id: settings.product} if settings.product else {})
 
     def sqlite_versions(self) -> dict[int, str]:
-        """Return the version of SQLite that each member runs on, this one included.
+        """Return the SQLite version of each member, including this one, by member id.
 
-        Empty where it has not said it, or has not been heard since this one started.
+        The version is empty if the member does not report it, or has not connected since this one
+        started.
         """
         introductions = self._parts.transport.introductions()
         known = {member_id: one.sqlite for member_id, one in introductions.items()}
@@ -226,30 +231,30 @@ class Replica:
         return {member.id: known.get(member.id, "") for member in self.members()}
 
     def peer_protocol(self) -> int:
-        """Return the highest version of the peer protocol that all members speak, as last heard.
+        """Return the highest peer protocol version that all members reported when last connected.
 
-        What a member of an older version could not read may be sent or logged from then on. The
-        lowest is assumed of a member that has not connected since this one started. An older
-        version may be put back at any time, so ask each time, and log nothing that it can not read
-        before the number has risen for good (CONTRIBUTING.md, Versions).
+        Features of that version may be sent or logged. The lowest version is assumed for a member
+        that has not connected since this one started. A member can be downgraded at any time, so do
+        not cache the result, and log a new format only once the upgrade is final (see "Versions" in
+        CONTRIBUTING.md).
         """
         return self._parts.neighbours.spoken_by_all()
 
     def members_before(self, version: int) -> list[Member]:
-        """Return who does not speak this version of the peer protocol, as last heard."""
+        """Return the other members that are not known to support this peer protocol version."""
         return self._parts.neighbours.members_before(version)
 
     def disk_space(self) -> SpaceReport:
-        """Return the state of this member's disk. Raises DiskFailed."""
+        """Measure and return this member's free disk space. Raises DiskFailed."""
         return self._parts.measure_space()
 
     def disks(self) -> dict[int, SpaceReport]:
-        """Return the disk of this member, and of each other one that has reported lately."""
+        """Return the free-space reports of this member and of all that have reported recently."""
         reports = self._parts.space.reports() | {self.member_id: self.disk_space()}
         return {each.id: reports[each.id] for each in self.members() if each.id in reports}
 
     async def require_space(self, size_bytes: int) -> None:
-        """On the leader: raise StatementError unless a database of this size fits everywhere."""
+        """On the leader, raise StatementError unless every voter has space for such a database."""
         await self._parts.space.refresh()
         cost = cost_of(
             size_bytes, size_bytes, self._parts.settings.limits.undivided_frames_bytes_max
@@ -259,20 +264,20 @@ class Replica:
             raise refusal_for(shortage)
 
     def add_leadership_listener(self, listener: LeadershipListener) -> None:
-        """Subscribe; told at once if this member already leads."""
+        """Add a leadership listener. It is notified immediately if this member already leads."""
         self._parts.leadership.add_listener(listener)
 
-    # --- writes and calls -------------------------------------------------------------------
+    # --- peer calls -------------------------------------------------------------------------------
     async def call_member(
         self, member_id: int, method: str, payload: bytes, timeout_s: float
     ) -> bytes:
-        """Run a registered call on a member, be it this one."""
+        """Run a registered peer call on the given member, which may be this one."""
         if member_id == self.member_id:
             return await self._parts.router.call_here(method, payload)
         return await self._parts.transport.call(member_id, method, payload, timeout_s)
 
     def serve_visits(self, visits: Visits) -> None:
-        """Let ``visits`` answer, on the peer port, servers that are no members."""
+        """Set the handler for probes on the peer port from servers that are not members."""
         self._parts.transport.serve_visits(visits)
 
     # --- reads ------------------------------------------------------------------------------
@@ -285,7 +290,7 @@ class Replica:
         return hosted
 
     async def read(self, query: Callable[[Session], T]) -> T:
-        """Run ``query`` in one read transaction on a reader thread; may see speculation."""
+        """Run ``query`` on the primary database on a reader thread. It may see uncommitted writes."""
         while True:
             try:
                 with self._parts.tasks.stopping():
@@ -294,7 +299,7 @@ class Replica:
                 await asyncio.sleep(0)  # a snapshot is replacing the database
 
     def read_now(self, query: Callable[[Session], T]) -> T:
-        """Run a query known to touch few rows on the event loop."""
+        """Run a query on the primary database on the event loop. It must touch only a few rows."""
         hosted = self._parts.databases.primary
         if hosted is None or not hosted.sql_open:
             raise NoLeader
@@ -305,12 +310,12 @@ class Replica:
                 raise ReadInterrupted from error
             self._parts.tasks.fail(error)
             raise
-        except Fatal as error:  # see `OwnedTasks.stopping`, which costs as much as a short read
+        except Fatal as error:  # ``stop_on_fatal`` would cost as much as the read itself
             self._parts.tasks.fail(error)
             raise
 
     async def read_gated(self, query: Callable[[Session], T]) -> T:
-        """Run ``query``; return once everything it saw is committed."""
+        """Like ``read``, but return only when all data that ``query`` saw is committed."""
         while True:
             try:
                 with self._parts.tasks.stopping():
@@ -319,35 +324,35 @@ class Replica:
                 await asyncio.sleep(0)
 
     async def copy_primary(self) -> DatabaseCopy:
-        """Copy the primary database as it is at one applied index; see ``Exporter.copy``."""
+        """Return a copy of the primary database at one index; see ``DatabaseExporter.copy``."""
         with self._parts.tasks.stopping():
             exporter, databases = self._parts.exporter, self._parts.databases
             return await exporter.whole(lambda: exporter.copy(lambda: databases.primary))
 
     async def copy_all(self) -> ClusterCopy:
-        """Copy all databases as they are at one applied index; see ``Exporter.copy_all``."""
+        """Return copies of all databases at one index; see ``DatabaseExporter.copy_all``."""
         with self._parts.tasks.stopping():
             return await self._parts.exporter.whole(self._parts.exporter.copy_all)
 
     def applied_after(self, index: int, bytes_max: int) -> Sequence[Entry]:
-        """Return what was applied behind ``index``, in order: at least one entry, if there is any.
+        """Return applied log entries after ``index``, up to ``max_bytes`` but at least one if any.
 
-        Only entries that the local log has on disk are returned; see ``flush_applied``. Raises
-        Compacted if the log begins later.
+        Only entries that are on the local disk are returned; see ``flush_applied``. Raises
+        Compacted if the log has been trimmed beyond ``index``.
         """
         end = min(self._applied.index, self._parts.raw.stable_commit)
         return self._parts.storage.entries(index + 1, end + 1, bytes_max) if index < end else ()
 
     def retain_log_after(self, index: int) -> None:
-        """Keep the entries after ``index`` in the log, up to ``applier.RECORDED_BYTES_MAX``.
+        """Retain the log entries after ``index``, up to ``MAX_ARCHIVER_RETENTION_BYTES``.
 
-        Each call replaces the previous hold, and 0 keeps the whole log. The hold is not persisted:
-        set it before ``run``, which is the earliest time at which the log is trimmed.
+        Each call replaces the previous hold, and 0 retains the whole log. The hold is not
+        persisted, so set it before ``run``, which may trim the log.
         """
         self._parts.changes.recorded = index
 
     async def flush_applied(self) -> None:
-        """Wait until ``applied_after`` returns every entry that is known here to be committed.
+        """Wait until ``applied_entries_after`` returns all entries known here to be committed.
 
         A leader acknowledges a write once a majority has it, possibly before its own disk does.
         Call this while ``run`` is running, and with a timeout, because the disk may be stalled.
@@ -358,20 +363,20 @@ class Replica:
         await self._applied.wait(index)
 
     async def checkpoint(self) -> None:
-        """Bring the database files up to the applied index; durable on return.
+        """Checkpoint all databases up to the applied index. The files are durable on return.
 
         Raises CopyRefused if the disk is full.
         """
         await self._parts.checkpointer.now()
 
     async def check_databases(self) -> list[DatabaseCheck]:
-        """Look at every database: SQLite's integrity check, and the file's digest.
+        """Run SQLite's integrity check on every database, and compute the SHA-256 of its file.
 
-        The digest covers the main file as the last checkpoint left it.
+        The digest covers the database file as the last checkpoint left it.
         """
         parts = self._parts
         found = []
-        await self.ready()  # SQL runs from then on
+        await self.ready()  # SQL cannot run before that
         async with parts.checkpointer.still():
             for hosted in list(parts.databases.hosted):  # creates and drops change the list
                 problems = await hosted.read_problems()

@@ -1,8 +1,9 @@
-"""Writes and leader-only calls find the leader, wherever it is (rule 14).
+"""Routing of writes and leader-only calls to the current leader.
 
-A request is sent again only when it certainly had no effect: nobody led, the member asked did not
-lead, or nothing was sent. A refusal that may rest on stale state is checked again after a read
-barrier (rule 26). Everything else is answered as it is.
+A request is retried only if it certainly had no effect: there was no leader, the recipient was not
+the leader, or nothing was sent (invariant "unknown is not failed"). A refusal that may be based on
+stale state is rechecked after a read barrier (invariant "no stale results"). All other results and
+errors are passed to the caller unchanged.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ from dqlite_py.replica.read_index import ReadBarrier
 
 WRITE_METHOD = "write"
 _INDEX_BYTES = 8
-_NO_EFFECT = (NotLeader, NoLeader, PeerUnreachable)  # the request may be sent again
+_NO_EFFECT = (NotLeader, NoLeader, PeerUnreachable)  # safe to retry
 
 CallHandler = Callable[[bytes], Awaitable[bytes]]
 
 
 class Router:
-    """Sends requests to the leader and serves those that other members sent. Event loop only."""
+    """Sends requests to the leader, and serves requests from other members. Event loop only."""
 
     def __init__(
         self,
@@ -69,14 +70,15 @@ class Router:
         self._waiting_bytes = 0
 
     def register(self, method: str, handler: CallHandler) -> None:
-        """Serve ``method`` for other members and for this one."""
+        """Register ``handler`` for the peer call ``method``, for remote and local callers."""
         assert method not in self._handlers
         self._handlers[method] = handler
 
     async def _look_again(self, deadline_s: float, size_bytes: int) -> None:
-        """Wait for leadership to move, but not long: a peer may become reachable silently.
+        """Wait for a leadership change, but at most a tick, as a reconnect is not signaled.
 
-        Raises TooManyRequests when too many wait already, or too large ones.
+        Raises RequestTimeout after the deadline, or TooManyRequests if the waiting requests are too
+        many or too large.
         """
         limits, now_s = self._limits, self._clock.now_s()
         if now_s >= deadline_s:
@@ -97,9 +99,9 @@ class Router:
 
     # --- writes -----------------------------------------------------------------------------
     def write(self, command: Any) -> Answer[Any] | Coroutine[Any, Any, Any]:
-        """Execute ``command`` on the leader; see ReplicaPort.write.
+        """Execute ``command`` on the leader; see ``ReplicaPort.write``.
 
-        On the leader itself this is an answer to come, for which no task has to wait.
+        On the leader this returns a promise, so the caller does not need a task.
         """
         deadline_s = self._clock.now_s() + self._timeout_s
         pipeline, stays = self._leadership.pipeline, command.leader_bound
@@ -139,20 +141,20 @@ class Router:
         answer = await self._transport.call(leader_id, WRITE_METHOD, payload, timeout_s)
         index = int.from_bytes(answer[:_INDEX_BYTES], "big")
         if index > self._applied.index:
-            # A client that reads here afterwards, even serializably, sees its own write.
+            # Wait, so that the client sees its own write even in a serializable read here.
             try:
                 async with asyncio.timeout(self._limits.request_timeout_s):
                     await self._applied.wait(index)
             except TimeoutError:
-                pass  # the write is committed and its result known; only this member lags
+                pass  # the write is committed and its result is known; only this member lags
         return self._machine.decode_result(answer[_INDEX_BYTES:])
 
     # --- calls ------------------------------------------------------------------------------
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Run a registered call on the leader; see ReplicaPort.call_leader.
+        """Run a registered peer call on the leader; see ``ReplicaPort.call_leader``.
 
         A remote leader rechecks its own refusals. This member does so too, because a leader of an
-        older version does not, and so that local reads afterwards agree with the refusal.
+        older release does not, and so that later local reads agree with the refusal.
         """
         attempt = partial(self._call_leader, method, payload, timeout_s)
         return await self._recheck(attempt, accepted_term=self._leadership.term)
@@ -163,7 +165,7 @@ class Router:
         """Run ``attempt``; if its refusal may be stale, run it once more after a read barrier.
 
         The second attempt sees everything that was acknowledged before the request arrived, so its
-        outcome is final. Raises what the barrier raises.
+        outcome is final. Errors of the barrier propagate.
 
         ``accepted_term`` is the term in which this member, as leader, authorized the request
         without a barrier. If that term is over, the authorization may be stale as well, so
@@ -181,7 +183,8 @@ class Router:
 
     async def _call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
         deadline_s = self._clock.now_s() + timeout_s
-        patience_s = self._timeout_s  # without a leader, however long the call itself may take
+        # The total wait for a leader, even if the call may take longer.
+        patience_s = self._timeout_s
         while True:
             try:
                 leader_id = self._raw.leader_id
@@ -197,11 +200,11 @@ class Router:
                 patience_s -= self._clock.now_s() - now_s
 
     async def call_here(self, method: str, payload: bytes) -> bytes:
-        """Run a registered call on this member."""
+        """Run a registered peer call on this member."""
         return await self._handlers[method](payload)
 
     def serve(self, method: str, payload: bytes) -> bytes | asyncio.Future[bytes] | Any:
-        """Serve a call that another member sent; the transport awaits what is returned."""
+        """Serve a call from another member. The transport awaits the returned value."""
         if method == WRITE_METHOD:
             return self._serve_write(payload)
         handler = self._handlers.get(method)
@@ -224,7 +227,7 @@ class Router:
             if error is not None:
                 reply.set_exception(error)
                 return
-            self._driver.tell_commit()  # the member that asked waits until it has applied the entry
+            self._driver.tell_commit()  # the forwarding member waits to apply this entry
             index = self._applied.index.to_bytes(_INDEX_BYTES, "big")
             reply.set_result(index + self._machine.encode_result(done.result()))
 

@@ -1,8 +1,8 @@
-"""The messages that carry a snapshot from one member to another.
+"""The wire format of a snapshot transfer between members.
 
 Every message is ``u8 version | u32 crc32 of the body, seeded with the version | msgpack array``,
-big endian: head and places decide what the receiver's log and configuration become, so they are
-checked like the pages.
+big endian. The header and the positions determine the receiver's log and configuration, so they are
+checksummed like the pages.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _SEAL = struct.Struct(">BI")
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFile:
-    """One database's image as of the snapshot's index."""
+    """The description of one database file in a snapshot."""
 
     name: str
     creation_index: int
@@ -32,17 +32,17 @@ class SnapshotFile:
     last_frames: int
     size_bytes: int
     sha256: bytes
-    note: bytes = b""  # of the entry ``last_frames``; empty if the sender does not know or say it
+    note: bytes = b""  # of the last write; empty if the sender does not provide it
 
     @property
     def record(self) -> DatabaseRecord:
-        """Which database it is."""
+        """The catalog record that identifies this file's database."""
         return DatabaseRecord(self.name, self.creation_index, self.page_size)
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotHead:
-    """Everything of a snapshot but the pages; ``catalog`` is an encoded Catalog."""
+    """The description of a snapshot without its pages. ``catalog`` is a serialized Catalog."""
 
     index: int
     term: int
@@ -53,7 +53,7 @@ class SnapshotHead:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotChunk:
-    """Bytes of one file of the snapshot at (index, term), from ``offset`` on."""
+    """A byte range of one file of the snapshot at (index, term), starting at ``offset``."""
 
     index: int
     term: int
@@ -63,7 +63,7 @@ class SnapshotChunk:
 
 
 def encode_head(head: SnapshotHead, *, with_notes: bool) -> bytes:
-    """Return the payload of a ``snapshot.begin`` call; not all members can read one with notes."""
+    """Return the payload of a ``snapshot.begin`` call. Older releases cannot read metadata."""
     conf = head.conf_state
     files = [
         [f.name, f.creation_index, f.page_size, f.last_frames, f.size_bytes, f.sha256, f.note]
@@ -87,7 +87,7 @@ def encode_head(head: SnapshotHead, *, with_notes: bool) -> bytes:
 
 
 def decode_head(data: bytes) -> SnapshotHead:
-    """Inverse of ``encode_head``; raises SnapshotDamaged or NewerFormat."""
+    """Parse the payload of a ``snapshot.begin`` call. Raises SnapshotDamaged or NewerFormat."""
     index, term, conf, catalog, files = _unseal(data)
     voters, outgoing, learners, learners_next, auto_leave = conf
     conf_state = ConfState(
@@ -106,17 +106,17 @@ def encode_chunk(chunk: SnapshotChunk) -> bytes:
 
 
 def decode_chunk(data: bytes) -> SnapshotChunk:
-    """Inverse of ``encode_chunk``; raises SnapshotDamaged or NewerFormat."""
+    """Parse the payload of a ``snapshot.chunk`` call. Raises SnapshotDamaged or NewerFormat."""
     return SnapshotChunk(*_unseal(data))
 
 
 def encode_place(first: int, second: int) -> bytes:
-    """Return two numbers as a payload: (index, term) to finish, (file number, offset) to go on."""
+    """Serialize a snapshot's (index, term), or the (file number, offset) at which to resume."""
     return _seal([first, second])
 
 
 def decode_place(data: bytes) -> tuple[int, int]:
-    """Inverse of ``encode_place``; raises SnapshotDamaged or NewerFormat."""
+    """Parse two integers from ``encode_int_pair``. Raises SnapshotDamaged or NewerFormat."""
     first, second = _unseal(data)
     return first, second
 
@@ -127,7 +127,7 @@ def _seal(fields: list[Any]) -> bytes:
 
 
 def _unseal(data: bytes) -> list[Any]:
-    """Return the fields; whatever passes the checksum was written by ``_seal``."""
+    """Verify a message's checksum and version, and return its fields."""
     if len(data) < _SEAL.size:
         raise SnapshotDamaged(detail="a message is too short")
     version, checksum = _SEAL.unpack_from(data)

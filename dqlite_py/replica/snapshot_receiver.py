@@ -47,26 +47,27 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Incoming:
-    """A snapshot being received into a new generation, which one rename activates (rule 6)."""
+    """The state of a snapshot that is being received into a new generation of files."""
 
     head: SnapshotHead
     generation: int
     begun_s: float
-    taken_s: float = 0.0  # until it was whole
+    taken_s: float = 0.0  # set when the transfer is complete
     file_number: int = 0
     offset: int = 0
     complete: bool = False
-    lacks_space: bool = False  # a write or a sync has failed: the files must not be continued
+    lacks_space: bool = False  # a write or sync has failed, so the transfer cannot resume
     file: DiskFile | None = None
-    own: dict[int, bytes] = field(default_factory=dict)  # pages of the file that were here already
+    own: dict[int, bytes] = field(default_factory=dict)  # matching local pages, by offset
     digest: Any = field(default_factory=sha256)
-    sums: dict[str, ImageSums] = field(default_factory=dict)  # by the name in the head
+    sums: dict[str, ImageSums] = field(default_factory=dict)  # by database name
 
 
 class SnapshotSink:
-    """Takes the calls of a SnapshotSource. Event loop only; file work on the files worker.
+    """Serves the calls of a ``SnapshotSender`` and writes the snapshot's files.
 
-    Each call raises CopyRefused if the snapshot does not fit. What has arrived of it is deleted.
+    Event loop only; file operations run on the file worker. If the snapshot does not fit on the
+    disk, a call raises CopyRefused and the files received so far are deleted.
     """
 
     def __init__(self, env: ReplicaEnv, databases: DatabaseSet) -> None:
@@ -74,14 +75,14 @@ class SnapshotSink:
         self._databases = databases
         self._incoming: Incoming | None = None
         self._beginning = asyncio.Lock()
-        # While a snapshot is being installed its generation must not be touched.
+        # While a snapshot is being installed, its files must not be changed.
         self.busy = False
         self.received = 0
 
     async def begin(self, payload: bytes) -> bytes:
-        """Answer where to go on: a number into the list of files and an offset."""
+        """Start or resume a transfer, and return the file number and offset at which to continue."""
         head = decode_head(payload)
-        async with self._beginning:  # two leaders may offer theirs, or one repeat itself
+        async with self._beginning:  # two leaders may send snapshots, or one may retry
             if self.busy:
                 raise PeerFailed(detail="a snapshot is being installed here")
             incoming = self._incoming
@@ -93,11 +94,11 @@ class SnapshotSink:
                 except DiskFull as error:
                     raise CopyRefused from error
                 incoming = self._incoming = Incoming(head, generation, self._env.clock.now_s())
-            incoming.own.clear()  # the sender asks anew, or not at all
+            incoming.own.clear()  # the sender sends digests again if it wants page reuse
             return encode_place(incoming.file_number, incoming.offset)
 
     async def forget(self, applied: int) -> None:
-        """Delete what has arrived of a snapshot that the log has overtaken."""
+        """Delete an incoming snapshot whose index the ``applied`` index has already reached."""
         async with self._beginning:
             incoming = self._incoming
             if incoming is None or self.busy or incoming.head.index > applied:
@@ -106,7 +107,7 @@ class SnapshotSink:
             await self._env.files.run(lambda: self._remove(incoming.generation, incoming))
 
     async def _store(self, incoming: Incoming, job: Callable[[], T]) -> T:
-        """Run a job that writes the files of ``incoming``, and give them up if it lacks space."""
+        """Run a job that writes the files of ``incoming``, and delete them if the disk is full."""
 
         def guarded() -> T:
             if incoming.lacks_space:
@@ -151,12 +152,12 @@ class SnapshotSink:
         }.values()
 
     async def chunk(self, payload: bytes) -> bytes:
-        """Write one chunk; it must be the next one."""
+        """Write one chunk of the snapshot. Chunks must arrive in order."""
         chunk = decode_chunk(payload)
         incoming = self._matching(chunk.index, chunk.term)
         here = (chunk.file_number, chunk.offset)
         if here == (incoming.file_number, incoming.offset - len(chunk.data)):
-            return b""  # a repeat of the chunk whose answer was lost
+            return b""  # a retry of the previous chunk, whose response was lost
         whole = incoming.file_number == len(incoming.head.files)
         if whole or here != (incoming.file_number, incoming.offset):
             raise PeerFailed(detail=f"snapshot chunk {here[0]}/{here[1]} out of order")
@@ -164,7 +165,10 @@ class SnapshotSink:
         return b""
 
     async def own(self, payload: bytes) -> bytes:
-        """Take the named pages that this member has; answer with a byte for each, 1 for those."""
+        """Reuse the local pages that match the sender's digests.
+
+        The response has one byte per page, which is 1 if the page need not be sent.
+        """
         named = decode_chunk(payload)
         incoming = self._matching(named.index, named.term)
         here = (named.file_number, named.offset)
@@ -183,9 +187,10 @@ class SnapshotSink:
         return answer
 
     def _adopt(self, incoming: Incoming, here: tuple[int, int], own: dict[int, bytes]) -> bool:
-        """Take pages that were here already, unless a call before has taken them.
+        """Accept matching local pages, and return False if the transfer has moved on meanwhile.
 
-        Whoever lost its connection asks again while the first search may still be under way.
+        A sender that lost its connection may repeat the call while the first search is still
+        running.
         """
         if incoming is not self._incoming or here != (incoming.file_number, incoming.offset):
             return False
@@ -194,7 +199,7 @@ class SnapshotSink:
         return True
 
     def _take(self, incoming: Incoming, here: tuple[int, int], data: bytes) -> None:
-        """Write a chunk, and what comes next and was here already."""
+        """Write a chunk, followed by any reused pages that come directly after it."""
         if data:
             self._write(incoming, here, data)
         run, at = [], incoming.offset
@@ -206,7 +211,7 @@ class SnapshotSink:
 
     def _write(self, incoming: Incoming, here: tuple[int, int], data: bytes) -> None:
         if here != (incoming.file_number, incoming.offset):
-            return  # sent again while the first one waited for the disk
+            return  # a retry that was queued behind the original
         expected = incoming.head.files[incoming.file_number]
         if incoming.file is None:
             path = self._databases.file_path(incoming.generation, expected.record)
@@ -233,13 +238,13 @@ class SnapshotSink:
             incoming.own.clear()
 
     async def finish(self, payload: bytes) -> bytes:
-        """All chunks are here: make bases and directory durable."""
+        """Complete the transfer: make the checksums, base files and directory durable."""
         index, term = decode_place(payload)
         incoming = self._matching(index, term)
         if incoming.file_number != len(incoming.head.files):
             raise PeerFailed(detail="snapshot is not complete")
         await self._store(incoming, lambda: self._seal(incoming))
-        if not incoming.complete:  # otherwise the answer was lost
+        if not incoming.complete:  # otherwise this is a retry
             incoming.taken_s = self._env.clock.now_s() - incoming.begun_s
         incoming.complete = True
         return b""
@@ -261,7 +266,7 @@ class SnapshotSink:
         return incoming
 
     def accepts(self, message: Message) -> bool:
-        """Whether the files that a snapshot message speaks of are here, whole."""
+        """Return whether all files of the snapshot in a Raft message have been received."""
         snapshot, incoming = message.snapshot, self._incoming
         return (
             snapshot is not None
@@ -271,7 +276,7 @@ class SnapshotSink:
         )
 
     def take(self, message: Message) -> Incoming:
-        """Hand over the received snapshot for installation."""
+        """Remove and return the completely received snapshot, so that it can be installed."""
         assert self.accepts(message)
         incoming, self._incoming = self._incoming, None
         assert incoming is not None
@@ -283,7 +288,7 @@ class SnapshotSink:
 
 
 class Installer:
-    """Replaces databases, log start and configuration by a received snapshot."""
+    """Replaces the databases, the log and the configuration by a received snapshot."""
 
     def __init__(
         self,
@@ -304,10 +309,10 @@ class Installer:
         self._leadership = leadership
 
     async def install(self, message: Message) -> None:
-        """Install the snapshot that ``message`` names; durable on return.
+        """Install the snapshot that ``message`` refers to. The result is durable on return.
 
-        Ordering: the new generation's files are durable (the sink sealed them); the manifest's
-        replacement switches; only then the log restarts and the old generation goes.
+        The receiver has already made the new generation's files durable. Replacing the manifest
+        switches to them atomically. Only then is the log restarted and the old generation deleted.
         """
         await self._applier.idle()
         self._env.counters.installing = True

@@ -1,8 +1,9 @@
-"""Snapshots for members that are too far behind: made, streamed, received, installed (rule 6).
+"""Creating snapshots and sending them to members that the log can no longer catch up.
 
-A stage is a copy of all database files right after a complete checkpoint, so it stands at exactly
-one applied index. Writers are held up only until the checkpoint has its base; checkpoints
-are held off while the files are copied. One stage serves all who need it.
+A stage is a copy of all database files right after a complete checkpoint, so it reflects exactly
+one applied index (invariant "atomic snapshot"). Writes pause only until the checkpoint has sampled
+its base, and other checkpoints wait while the files are copied. One stage serves all members that
+need a snapshot.
 """
 
 from __future__ import annotations
@@ -53,10 +54,10 @@ from dqlite_py.replica.unfinished import SUFFIX as PARTS_SUFFIX
 from dqlite_py.replica.unfinished import packed, part_at, parts_record
 
 # In the data directory; what a crash leaves there goes at the next start.
-_NO_ROOM_S = 30.0  # before a copy is tried again on a disk that had no room for it
+_NO_ROOM_S = 30.0  # before a snapshot is retried after a disk was full
 _KEEP_STAGE_S = 60.0
-_RETRY_STREAM_S = 10.0  # for which a stage stays usable without a stream
-_OFFER_TICKS = 3  # for which a new stage is not replaced
+_RETRY_STREAM_S = 10.0  # how long the log is retained for a stage without a transfer
+_OFFER_TICKS = 3  # how long a new stage is protected from replacement
 
 
 @dataclass(slots=True)
@@ -65,11 +66,11 @@ class _Stage:
     directory: str
     used_s: float
     streams: int = 0
-    spoiled: bool = False  # a receiver found other bytes than were copied: make another
+    spoiled: bool = False  # a receiver found a wrong SHA-256, so a new stage is needed
 
 
 class SnapshotSource:
-    """Makes and sends snapshots. Event loop only."""
+    """Stages snapshots and streams them to other members. Event loop only."""
 
     def __init__(
         self,
@@ -94,35 +95,35 @@ class SnapshotSource:
         self._stage: _Stage | None = None
         self._wanted = checkpointer.snapshot_wanted
         self._streaming: set[int] = set()
-        self._full_until_s: dict[int, float] = {}  # members that had no space for a snapshot
+        self._full_until_s: dict[int, float] = {}  # the backoff of members with a full disk
         self.sent = 0
 
     @property
     def floor(self) -> int | None:
-        """The index beyond which the log must not be trimmed, for the recipients of snapshots."""
+        """The index beyond which the log must not be trimmed for snapshot recipients, or None."""
         floors, stage = self._catch_ups.floors(), self._stage
         if stage and (stage.streams or self._env.clock.now_s() - stage.used_s < _RETRY_STREAM_S):
             floors.append(stage.head.index)
         return min(floors, default=None)
 
     def _log_start(self, witness_id: int) -> Snapshot:
-        """Return what a witness begins its log with: as early as the log here goes on from.
+        """Return a witness's snapshot: only the catalog, at the earliest index that the log allows.
 
-        It has no databases, so there is nothing to stage.
+        A witness has no databases, so it needs no stage.
         """
         first_with = self._env.history.first_with(
             witness_id
-        )  # a core refuses one that it is not in
+        )  # the witness must be in the configuration
         index = max(self._storage.first_index() - 1, first_with)
         version = self._env.history.at(index)
         data = catalogs.encode(version.catalog)
         return Snapshot(index, self._storage.term(index), version.conf_state, data)
 
     def current(self, to: int) -> Snapshot:
-        """Return the staged snapshot for a member; called by the core.
+        """Return the staged snapshot for member ``to``. The Raft core calls this.
 
-        Raises SnapshotTemporarilyUnavailable, and has one made, when there is none from which
-        the log continues.
+        If there is no usable stage from which the log continues, this requests one and raises
+        SnapshotTemporarilyUnavailable.
         """
         if self._is_witness(to):
             return self._log_start(to)
@@ -130,8 +131,8 @@ class SnapshotSource:
             raise SnapshotTemporarilyUnavailable
         self._full_until_s.pop(to, None)
         stage = self._stage
-        # A core refuses a snapshot whose configuration does not contain it. All other changes of
-        # the catalogue after the snapshot reach the member through the log.
+        # A member refuses a snapshot whose configuration does not contain it. All other catalog
+        # changes after the snapshot reach the member through the log.
         oldest = max(self._storage.first_index() - 1, self._env.history.first_with(to))
         if stage is None or stage.spoiled or stage.head.index < oldest:
             self._wanted.set()
@@ -145,7 +146,7 @@ class SnapshotSource:
         return member is not None and member.is_witness
 
     async def run(self) -> None:
-        """Stage snapshots when asked, and drop stages no longer used, until cancelled."""
+        """Create stages on request and delete unused ones, until cancelled."""
         while True:
             try:
                 async with asyncio.timeout(_KEEP_STAGE_S / 2):
@@ -154,8 +155,8 @@ class SnapshotSource:
                 await self._drop_unused()
                 continue
             await self._make_stage()
-            # Waiting members ask again with the next heartbeat. Let their streams begin before
-            # a member that was added during the copy has this stage replaced.
+            # The core requests the snapshot again with the next heartbeat. Let those transfers
+            # start before a member that was added during the copy causes this stage to be replaced.
             self._wanted.clear()
             await asyncio.sleep(_OFFER_TICKS * self._env.limits.tick_interval_s)
 
@@ -175,12 +176,13 @@ class SnapshotSource:
     async def _make_stage(self) -> None:
         old = self._stage
         if old is not None and old.streams:
-            return  # asked again by the core until the stream has ended
-        self._stage = None  # no stream may begin on what is about to be removed
+            return  # the core repeats its request until the transfer has ended
+        self._stage = None  # no transfer may start on a stage that is about to be deleted
         async with self._checkpointer.still():
             copies: list[SnapshotFile] | None
             try:
-                # Who joins may not read deltas: they ended when it was added, see ``Leadership``.
+                # A joining member may not support deltas. None were made after its addition, so
+                # draining ensures that none follow the snapshot.
                 index = await self._checkpointer.completed_at(drained=True)
                 version = self._env.history.at(index)
                 term = self._storage.term(index)
@@ -194,8 +196,8 @@ class SnapshotSource:
             except (CopyRefused, DiskFull):
                 copies = None
         if copies is None:
-            # No room, or a damaged file. Who waits for it may be needed for a majority, so let
-            # another try. To stop would take one leader after the other away.
+            # The disk is full or a file is damaged. The waiting member may be needed for a quorum,
+            # so let another leader try. Stopping instead could take down one leader after another.
             await self._remove(self._directory)
             await self._membership.lead_elsewhere(self._storage.first_index())
             await asyncio.sleep(_NO_ROOM_S)
@@ -205,7 +207,7 @@ class SnapshotSource:
         self._stage = _Stage(head, directory, self._env.clock.now_s())
 
     async def _copies(self, wanted: catalogs.Catalog, directory: str) -> list[SnapshotFile] | None:
-        """Copy all databases of a catalogue; None if the disk has no room for it."""
+        """Copy all databases of a catalog into ``directory``; return None if the disk is full."""
         # No checkpoint runs while the lock is held, so the files do not change.
         present = self._databases.as_of(wanted)
         try:
@@ -240,7 +242,7 @@ class SnapshotSource:
         )
 
     async def _copy_parts(self, hosted: HostedDatabase, directory: str) -> SnapshotFile:
-        """Copy what the log has, up to here, of a transaction that is to end behind it."""
+        """Copy the parts of an incomplete multi-part transaction from the log into the stage."""
         record = parts_record(hosted.record)
         path, digest, size_bytes = f"{directory}/{record.name}", sha256(), 0
 
@@ -288,7 +290,7 @@ class SnapshotSource:
         except CopyRefused:
             is_refused = True
         except DqliteError:
-            ok = False  # reported below: the core probes this member again and asks anew
+            ok = False  # reported below; the core probes the member and retries
         except OSError as error:
             self._env.tasks.fail(DiskFailed(path=stage.directory, detail=str(error)))
         finally:
@@ -299,7 +301,7 @@ class SnapshotSource:
             self._streaming.discard(message.to)
             stage.streams -= 1
             stage.used_s = self._env.clock.now_s()
-        if is_refused:  # the recipient's disk is full: do not hold the log for it meanwhile
+        if is_refused:  # the recipient's disk is full, so do not retain the log for it
             self._full_until_s[message.to] = stage.used_s + _NO_ROOM_S
             stage.used_s -= _RETRY_STREAM_S
         if ok:
@@ -331,7 +333,7 @@ class SnapshotSource:
         await call(to, "snapshot.finish", encode_place(head.index, head.term), timeout_s)
 
     async def _own(self, to: int, stage: _Stage, file_number: int, offset: int) -> bytes:
-        """Ask which of the next pages a member has; nothing if it can not tell."""
+        """Query which of the next pages a member already has. Returns no bytes if it cannot tell."""
         head, file = stage.head, stage.head.files[file_number]
         if file.name.endswith(PARTS_SUFFIX) or offset % file.page_size:
             return b""
@@ -347,10 +349,10 @@ class SnapshotSource:
         try:
             return await self._transport.call(to, own_pages.CALL, encode_chunk(question), timeout_s)
         except PeerFailed:
-            return b""  # its version does not know the call
+            return b""  # its release does not support the call
 
     async def _send(self, to: int, stage: _Stage, file_number: int, start: int, end: int) -> None:
-        """Send a member some of a file."""
+        """Send a byte range of one staged file to a member, in chunks."""
         head, limits = stage.head, self._env.limits
         path = f"{stage.directory}/{head.files[file_number].name}"
         while start < end:

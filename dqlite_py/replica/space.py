@@ -29,7 +29,7 @@ class Floors:
 
     sql_bytes: int  # writes that make an SQL database larger, and restores
     temporary_bytes: int  # spooled results, sort files, and copies for backups and members
-    in_place_bytes: int  # SQL writes that fit into the pages that their database has
+    in_place_bytes: int  # SQL writes that reuse the existing pages of their database
     keys_bytes: int  # writes that add etcd keys or leases
     reserve_bytes: int  # large SQL deletions
 
@@ -57,7 +57,7 @@ SMALLEST_FLOORS: Final = Floors.for_capacity(0)
 
 
 class SpaceReport(NamedTuple):
-    """The state of one member's disk, as it travels between members."""
+    """The free space on one member's disk, as members report it to each other."""
 
     free_bytes: int
     capacity_bytes: int
@@ -66,9 +66,9 @@ class SpaceReport(NamedTuple):
 
     @staticmethod
     def measure(disk: Disk, directory: str, owed_bytes: int, applied_index: int) -> SpaceReport:
-        """Return the report of a member that has yet to write ``owed_bytes``. Raises DiskFailed.
+        """Measure the disk of a member that has yet to write ``pending_bytes``. Raises DiskFailed.
 
-        It reads no block of the disk, so the event loop may call it.
+        This reads no disk block, so the event loop may call it.
         """
         try:
             free_bytes, capacity_bytes = disk.free_bytes(directory), disk.capacity_bytes(directory)
@@ -78,17 +78,17 @@ class SpaceReport(NamedTuple):
 
     @staticmethod
     def unpack(fields: Sequence[int]) -> SpaceReport:
-        """Return a received report; fields of later versions are ignored."""
+        """Build a report from received fields, ignoring those added by later releases."""
         return SpaceReport(*fields[: len(SpaceReport._fields)])
 
     def encode(self) -> bytes:
-        """Return the response to ``REPORT_CALL``."""
+        """Serialize the report as the response to ``SPACE_REPORT_CALL``."""
         packed: bytes = msgpack.packb(self)
         return packed
 
     @property
     def floors(self) -> Floors:
-        """The floors of this disk."""
+        """The free-space floors for a disk of this capacity."""
         return Floors.for_capacity(self.capacity_bytes)
 
 
@@ -105,7 +105,10 @@ def require_room(disk: Disk, directory: str, size_bytes: int) -> None:
 
 
 def require_journal_room(disk: Disk, directory: str, size_bytes: int) -> None:
-    """Like ``require_room`` for a statement journal, which a deletion needs on a full disk too."""
+    """Raise OSError (ENOSPC) unless a statement journal of this size fits above the reserve.
+
+    Journals have the lowest floor, because deletions need them on a nearly full disk too.
+    """
     reserve_bytes = Floors.for_capacity(disk.capacity_bytes(directory)).reserve_bytes
     if disk.free_bytes(directory) < size_bytes + reserve_bytes:
         raise OSError(errno.ENOSPC, "the remaining free space is reserved for the log")

@@ -21,40 +21,40 @@ _RECLAIM_S: Final = 4.0
 
 
 class Cost(NamedTuple):
-    """The disk space that writes need until they are checkpointed."""
+    """The disk space that writes need on a server and on a witness until they are checkpointed."""
 
     server_bytes: int
-    witness_bytes: int  # the log alone
+    witness_bytes: int  # a witness stores only the log
 
 
 NO_COST: Final = Cost(0, 0)
 
 
 class Shortage(NamedTuple):
-    """Why a write does not fit on a member."""
+    """The amounts that explain why a write does not fit on a member's disk."""
 
     member: str
-    available_bytes: int  # after the other writes that are under way
+    available_bytes: int  # after the other writes in progress
     needed_bytes: int
     floor_bytes: int
 
 
 class Reservation(Protocol):
-    """A running transaction."""
+    """The disk space that a running transaction has claimed."""
 
-    cost: Cost  # so far; written by its writer thread
+    cost: Cost  # so far; updated by the transaction's writer thread
 
 
 class _Totals(NamedTuple):
-    """The cost of all that this member has proposed since it started."""
+    """The total disk cost of everything that this member has proposed since it started."""
 
     server_bytes: int
     witness_bytes: int
-    keys_bytes: int  # of etcd's database alone
+    keys_bytes: int  # of the primary database only
 
 
 class _Account(NamedTuple):
-    """One member's disk. Its space is a ``base`` minus the matching total."""
+    """One member's disk. Its available space is a base value minus the matching running total."""
 
     member: Member
     floors: Floors
@@ -63,20 +63,23 @@ class _Account(NamedTuple):
 
 
 class SpaceLedger:
-    """Decides whether writes fit. Event loop only, except for ``shortage``."""
+    """Decides on the leader whether writes fit on every voter's disk.
+
+    Event loop only, except for ``find_shortage``.
+    """
 
     def __init__(
         self, alarms_changed: Callable[[frozenset[int]], None], now_s: Callable[[], float]
     ) -> None:
-        """``alarms_changed`` is given the members that have no space for keys."""
+        """``alarms_changed`` receives the ids of the members that have no space for keys."""
         self._alarms_changed = alarms_changed
         self._now_s = now_s
         self._paused_until_s = -math.inf
         self.full_members: frozenset[int] = frozenset()
         self._totals = _Totals(0, 0, 0)
-        self._charges: deque[tuple[int, _Totals]] = deque(maxlen=_CHARGES_MAX)  # totals before
+        self._charges: deque[tuple[int, _Totals]] = deque(maxlen=_CHARGES_MAX)  # totals before each
         self._accounts: tuple[_Account, ...] = ()
-        self._keys_limit_bytes = math.inf  # the total of keys at which the first member is full
+        self._keys_limit_bytes = math.inf  # the total for keys at which the first member is full
         self.reservations: dict[int, Reservation] = {}  # by the creation index of the database
 
     def charge(self, index: int, server_bytes: int, witness_bytes: int, *, keys: bool) -> None:
@@ -90,18 +93,18 @@ class SpaceLedger:
         )
 
     def forget_charges(self) -> None:
-        """This member no longer leads, so other entries may take the indexes of its own."""
+        """Discard the charges after a change of role, since other entries may take their indexes."""
         self._charges.clear()
 
     def settle(self, reports: Iterable[tuple[Member, SpaceReport]]) -> None:
-        """Replace the accounts. A member without a report limits no write."""
+        """Rebuild the accounts from the members' reports. A member without one limits no write."""
         accounts: list[_Account] = []
         charges = self._charges
         for member, report in sorted(reports, key=lambda pair: pair[1].applied_index):
             while charges and charges[0][0] <= report.applied_index:
                 charges.popleft()
             covered = charges[0][1] if charges else self._totals
-            if not accounts:  # the slowest member may report again, and must find these
+            if not accounts:  # keep the remaining charges for the slowest member's next report
                 charges = charges.copy()
             total_bytes = covered.witness_bytes if member.is_witness else covered.server_bytes
             accounts.append(
@@ -119,7 +122,7 @@ class SpaceLedger:
 
     @property
     def needs_reports(self) -> bool:
-        """Whether writes that no report covers are a notable part of the space above the floors."""
+        """Whether unreported writes exceed a sixteenth of some server's space above the SQL floor."""
         if not self._charges:
             return False
         total_bytes = self._totals.server_bytes
@@ -131,16 +134,16 @@ class SpaceLedger:
         )
 
     # --- keys -----------------------------------------------------------------------------------
-    # SQL writes under way do not count here: they leave the space of the keys free, and part of
-    # their cost is in the reports already.
+    # SQL writes in progress do not count here: they leave the space for keys free, and part of
+    # their cost is already in the reports.
     def expect_keys(self, cost_bytes: int) -> None:
-        """Raise the alarm of each member on which a batch of this cost would not fit."""
+        """Raise the NOSPACE alarm of each member on which a batch of this cost would not fit."""
         if self._totals.keys_bytes + cost_bytes > self._keys_limit_bytes:
             full = {each.member.id for each in self._accounts if self._keys_room(each) < cost_bytes}
             self.set_alarms(self.full_members | full)
 
     def review_alarms(self) -> None:
-        """Raise and clear alarms by the accounts. Clearing takes a margin, against flapping."""
+        """Raise or clear each member's NOSPACE alarm. Clearing needs a margin, to avoid flapping."""
         full = set()
         for account in self._accounts:
             is_raised = account.member.id in self.full_members
@@ -149,7 +152,7 @@ class SpaceLedger:
         self.set_alarms(frozenset(full))
 
     def set_alarms(self, member_ids: frozenset[int]) -> None:
-        """Declare which members have no space for keys."""
+        """Set the members that have no space for keys, and report any change."""
         if member_ids != self.full_members:
             self.full_members = member_ids
             self._alarms_changed(member_ids)
@@ -159,9 +162,10 @@ class SpaceLedger:
 
     # --- SQL ------------------------------------------------------------------------------------
     def overdraw(self, cost: Cost) -> None:
-        """Count a deletion that was admitted below the reserve, and pause SQL writes if need be.
+        """Count a deletion that was admitted below the reserve, and pause SQL writes if necessary.
 
-        Such deletions may use one reserve in the time that reclaims it, and half of one at once.
+        Such deletions may use the size of the reserve per ``_RECLAIM_S``, in bursts of half that
+        size.
         """
         reserve_bytes = min((each.floors.reserve_bytes for each in self._accounts), default=0)
         if reserve_bytes:
@@ -176,10 +180,11 @@ class SpaceLedger:
     def shortage(
         self, cost: Cost, floor_of: Callable[[Floors], int | None], own: Reservation | None = None
     ) -> Shortage | None:
-        """(any thread) Return why a write does not fit above a floor of every member, if so.
+        """(any thread) Return the first member's shortage if a write does not fit; otherwise None.
 
-        ``floor_of`` returns None for a member that need not be checked. A transaction sets its
-        ``cost`` before it calls this, so that of two concurrent ones at least one sees the other.
+        ``floor_of`` selects the floor that must remain free, or returns None to skip a member. A
+        transaction sets its ``cost`` before it calls this, so that of two concurrent transactions
+        at least one sees the other.
         """
         # Reservations are read first, because each is charged before it is released.
         others = [each.cost for each in tuple(self.reservations.values()) if each is not own]

@@ -1,7 +1,7 @@
-"""Measures the local disk, and exchanges free-space reports between the leader and the members.
+"""Measurement of the local disk, and the exchange of free-space reports with the leader.
 
-The leader polls. Its request carries all reports and alarms that it has, so every member shows the
-same alarms, and a new leader starts with recent figures.
+The leader polls the members. Its request carries all reports and alarms that it has, so every
+member shows the same alarms, and a new leader starts with recent reports.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dqlite_py.replica.space import REPORT_CALL, SpaceReport
 from dqlite_py.replica.space_ledger import SpaceLedger
 
 POLL_S: Final = 1.0
-REPORT_AGE_MAX_S: Final = 5.0  # after which a member counts as absent, and limits no write
+REPORT_AGE_MAX_S: Final = 5.0  # an older report is ignored and limits no write
 
 
 class SpaceMonitor:
@@ -39,18 +39,19 @@ class SpaceMonitor:
         measure: Callable[[], SpaceReport],
         checkpointer: Checkpointer,
     ) -> None:
-        """``measure`` returns this member's report; the log retains up to ``catch_up_bytes``."""
+        """``measure`` returns this member's free-space report."""
         self._env = env
         self._raw = raw
         self._transport = transport
         self._ledger = ledger
         self._measure = measure
         self._checkpointer = checkpointer
-        self._reports: dict[int, tuple[float, SpaceReport]] = {}  # each with its time
+        # Each with the time of its measurement.
+        self._reports: dict[int, tuple[float, SpaceReport]] = {}
         self._polling: set[int] = set()
         self._leads = False
         self._measured_s = self._alarms_heard_s = -math.inf
-        self._is_low = False  # as last logged
+        self._is_low = False  # the state that was last logged
 
     def reports(self) -> dict[int, SpaceReport]:
         """Return the recent report of each member that has one."""
@@ -58,7 +59,7 @@ class SpaceMonitor:
         return {key: report for key, (at_s, report) in self._reports.items() if at_s >= oldest_s}
 
     def check(self) -> None:
-        """Measure and poll when it is due; to be called every tick."""
+        """Measure the local disk and, on the leader, poll the members when due. Call it every tick."""
         leads, now_s = self._raw.role is Role.LEADER, self._env.clock.now_s()
         has_changed, self._leads = leads != self._leads, leads
         if has_changed:
@@ -79,7 +80,7 @@ class SpaceMonitor:
             self._poll(self._peers())
 
     async def refresh(self) -> None:
-        """Return when every reachable member has reported again."""
+        """Request a new report from every reachable member, and wait for the responses."""
         self._measure_here()
         await asyncio.gather(*map(self._call, sorted(self._peers())))
 
@@ -130,9 +131,10 @@ class SpaceMonitor:
         return report
 
     def _shorten_log_if_short(self, report: SpaceReport) -> None:
-        """Let the checkpointer trim the log, if the retained entries could keep writes out.
+        """Let the checkpointer trim the log early if the retained entries could block writes.
 
-        An absent member would need a snapshot afterwards, so its entries go only as a last resort.
+        An unreachable member would need a snapshot afterwards, so its entries are trimmed only as a
+        last resort.
         """
         applied = {key: each.applied_index for key, (_, each) in self._reports.items()}
         if self._raw.role is Role.LEADER:  # members of older versions do not report

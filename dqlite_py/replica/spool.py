@@ -19,12 +19,12 @@ from dqlite_py.seams import Disk, Worker
 
 
 class Spool:
-    """A file for an answer that is too long for memory; whoever has it closes it.
+    """A temporary file for a query result that is too large for memory. The owner closes it.
 
-    So a read ends as soon as SQLite has found everything, however slow the client, and keeps
-    nobody's pages in the WAL. The file exists once something has been written. It is opened for
-    each piece: a query may still run when its client has gone, and must not write to a descriptor
-    that is another file's by then.
+    Spooling lets a read transaction end as soon as SQLite has produced all rows, however slow the
+    client is, so the read does not pin pages in the WAL. The file is created by the first write. It
+    is reopened for each chunk, because a query may outlive its client and must not write to a
+    descriptor that has been reused.
     """
 
     def __init__(
@@ -34,23 +34,23 @@ class Spool:
         files: Worker,
         spawn: Callable[[Coroutine[Any, Any, None]], None],
     ) -> None:
-        """``files`` runs what clients read; ``spawn`` runs what outlives a call."""
+        """``files`` is the worker that reads the file; ``spawn`` runs its deletion."""
         self._disk = disk
         self._path = path
         self._files = files
         self._spawn = spawn
         self._size_bytes = 0
-        self._checksums: dict[int, int] = {}  # of the pieces, by offset
+        self._checksums: dict[int, int] = {}  # of the chunks, by offset
         self._exists = self._closed = False
 
-    # --- whoever reads the database, on its thread ------------------------------------------
+    # --- writing, on the reader thread ------------------------------------------------------------
     def restart(self) -> None:
-        """(reader) Begin anew."""
+        """(reader) Discard the chunks written so far, because the query is being retried."""
         self._size_bytes = 0
         self._checksums.clear()
 
     def append(self, data: bytes) -> None:
-        """(reader) Add a piece. Raises CopyRefused when the disk has no room."""
+        """(reader) Append a chunk. Raises CopyRefused if the disk lacks space."""
         try:
             directory = self._path.rpartition("/")[0]
             if not self._exists:
@@ -71,9 +71,9 @@ class Spool:
         self._checksums[self._size_bytes] = crc32(data)
         self._size_bytes += len(data)
 
-    # --- whoever answers, on the event loop -------------------------------------------------
+    # --- reading, on the event loop ---------------------------------------------------------------
     async def read(self, offset: int, length: int) -> bytes:
-        """(loop) Return a piece that was appended. Raises CorruptFile if it is damaged."""
+        """(loop) Return a chunk that was appended. Raises CorruptFile if it is damaged."""
         expected = self._checksums[offset]
 
         def job() -> tuple[bytes, int]:
@@ -89,7 +89,7 @@ class Spool:
         return data
 
     def close(self) -> None:
-        """(loop) Delete it, in the background."""
+        """(loop) Delete the file in the background."""
         self._closed = True
         if self._exists:
             self._spawn(self._remove())

@@ -1,4 +1,4 @@
-"""Commit time stamps: which stamp a leader gives to the next entry (rule 28)."""
+"""Commit time stamps, which the leader adds to entries (invariant "monotonic commit time")."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ from dqlite_py.replica.format_gate import FormatGate
 
 
 class Stamper:
-    """Stamps a leader's entries, and follows the committed stamps on every member.
+    """Stamps a leader's entries, and tracks the committed stamps on every server.
 
-    What a leader proposes is tentative: each term starts again from what was committed. Event loop
+    Proposed stamps are tentative: each term continues from the last committed stamp. Event loop
     only.
     """
 
     def __init__(self, read_time: Callable[[], Reading], window_s: float, start: Version) -> None:
-        """``start`` is the beginning of the log; ``window_s`` is the downgrade window."""
+        """``start`` is the catalog at the start of the log; ``window_s`` is the downgrade window."""
         self.gate = FormatGate(window_s)
         self._read_time = read_time
-        self._steps = 0  # of the cluster time, as of the last reading
-        self._committed_steps = 0  # those that a committed stamp reflects
+        self._steps = 0  # jumps of the cluster time, as of the last reading
+        self._committed_steps = 0  # the jumps that a committed stamp reflects
         self._proposed_steps = 0
         self._proposed_us = 0
-        self._before = 0, 0  # the two above, before the last call of ``stamp``
+        self._before = 0, 0  # the two values above, saved for ``undo_stamp``
         self.reset(start)
 
     def reset(self, start: Version) -> None:
         """Continue from the beginning of the log, or from a snapshot that replaced the log."""
         state = start.catalog.stamps
-        self._index = start.index  # the committed entries are known up to here
+        self._index = start.index  # the last committed entry that was observed
         self._committed_us = 0 if state is None else state.last_us
         self._stamped_index = start.index  # of the last stamped entry, or later
         covers_members = state is not None and state.covers_members
-        self._added_index = -1 if covers_members else start.index  # of the newest member
+        self._added_index = -1 if covers_members else start.index  # the last addition of a member
         self.gate.has_begun |= state is not None
 
     @property
@@ -53,7 +53,7 @@ class Stamper:
         self._added_index = index
 
     def committed(self, entries: Sequence[Entry]) -> None:
-        """Take note of the last stamp among consecutive committed entries."""
+        """Record the last stamp among consecutive committed entries."""
         for entry in reversed(entries):
             if entry.index <= self._index:
                 break
@@ -67,7 +67,7 @@ class Stamper:
         self._index = max(self._index, entries[-1].index)
 
     def _settle_steps(self, stamp: codec.Stamp) -> None:
-        """Forget the steps seen here if ``stamp`` was made after them: its leader marked them."""
+        """Treat local clock steps as marked if ``stamp`` was made after them by another leader."""
         reading = self.read_time()
         is_current = abs(stamp.unix_s - reading.unix_s) <= TOLERANCE_S / 2
         if stamp.is_reliable and reading.is_reliable and is_current:
@@ -86,7 +86,7 @@ class Stamper:
     def stamp(self, data: bytes) -> bytes:
         """Return entry data with the next stamp; unchanged if it is empty or the gate is closed.
 
-        The caller must append the result to the log, or call ``withdraw``.
+        The caller must append the result to the log, or call ``undo_stamp``.
         """
         self._before = self._proposed_us, self._proposed_steps
         if not (data and self.gate.is_open):
@@ -106,9 +106,9 @@ class Stamper:
         self._proposed_us, self._proposed_steps = self._before
 
     def recorded_in(self, catalog: Catalog) -> Catalog:
-        """Return ``catalog`` with the current state, for a manifest or a snapshot.
+        """Return ``catalog`` with the current stamp state, for a manifest or a snapshot.
 
-        The state may be newer than the catalogue. That is harmless, because a member applies all
+        The state may be newer than the catalog. That is harmless, because a member applies all
         entries in between before it leads.
         """
         state = StampState(self._committed_us, self.covers_members)

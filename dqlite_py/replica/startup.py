@@ -33,7 +33,7 @@ from dqlite_py.seams import Worker
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """What was found on disk."""
+    """The state that a replica recovered from its data directory at start-up."""
 
     manifest: Manifest
     storage: RaftStorage
@@ -50,10 +50,10 @@ async def start(
     limits: ReplicaLimits,
     storage_limits: StorageLimits,
 ) -> Started:
-    """Open everything in the replaying state; no SQL has run when this returns.
+    """Open the log and the databases for replay. No SQL has run when this returns.
 
-    Raises StartRefused, CorruptFile, NewerFormat or DiskFailed, having changed nothing but what
-    a crash left half done (rule 12).
+    Raises StartRefused, CorruptFile, NewerFormat or DiskFailed. Apart from cleaning up after a
+    crash, a refused start changes nothing on disk (invariant "refuse damaged files").
     """
     disk = seams.disk
     manifest = await files.run(lambda: manifests.load(disk, datadir.path))
@@ -82,14 +82,14 @@ async def start(
     return Started(manifest, storage, databases, history, commit)
 
 
-# A new cluster's log starts after an imaginary first entry that made the first member a voter;
-# whoever joins later is behind it and therefore gets a snapshot, which tells it the members.
+# A new cluster's log starts after an imaginary entry that made the first member a voter. Every
+# later member lacks that entry, and therefore gets a snapshot, which contains the member list.
 _BOOTSTRAP_INDEX = 1
 _BOOTSTRAP_TERM = 1
 
 
 def bootstrap_manifest(cluster_id: int, first: Member) -> Manifest:
-    """Return the start of a new cluster's log: one voter, no database yet."""
+    """Return the manifest of a new cluster, with one voter and no database yet."""
     catalog = Catalog(cluster_id=cluster_id, members=(first,), stamps=StampState())
     conf_state = ConfState(voters=(first.id,))
     return Manifest(
@@ -102,7 +102,7 @@ def bootstrap_manifest(cluster_id: int, first: Member) -> Manifest:
 
 
 def joining_manifest(cluster_id: int, members: tuple[Member, ...]) -> Manifest:
-    """Return the start of a joiner's log: nothing but the addresses of the others."""
+    """Return the manifest of a joining member, which has only the other members' addresses."""
     catalog = Catalog(cluster_id=cluster_id, members=members)
     return Manifest(
         generation=1, index=0, term=0, conf_state=ConfState(), payload=catalogs.encode(catalog)
@@ -110,9 +110,9 @@ def joining_manifest(cluster_id: int, members: tuple[Member, ...]) -> Manifest:
 
 
 def _keep_names(seams: DatabaseSeams, datadir: DataDir, generation: int) -> None:
-    """Make durable what is named here: the last server may have been killed before it did.
+    """Sync the directories, because the previous process may have been killed before it did.
 
-    Else a power cut brings an older manifest or base back, for which nothing is kept any more.
+    Otherwise a power failure could bring back an older manifest or base whose log has been trimmed.
     """
     for disk in dict.fromkeys((seams.disk, seams.file_disk)):
         for folder in (datadir.path, datadir.generation_path(generation)):
@@ -121,7 +121,7 @@ def _keep_names(seams: DatabaseSeams, datadir: DataDir, generation: int) -> None
 
 
 def _remove_leftovers(seams: DatabaseSeams, datadir: DataDir, generation: int) -> None:
-    """Drop copies, and generations that were never switched to or no longer are in force."""
+    """Delete temporary copies, and all generations except the current one."""
     root = datadir.databases_path
     for disk in (seams.disk, seams.file_disk):
         for folder in (EXPORT_DIRECTORY, STAGING_DIRECTORY, REPAIR_DIRECTORY, TEMPORARY_DIRECTORY):
@@ -138,7 +138,7 @@ def _remove_leftovers(seams: DatabaseSeams, datadir: DataDir, generation: int) -
 def _remove_dropped(
     seams: DatabaseSeams, datadir: DataDir, manifest: Manifest, catalog: Catalog
 ) -> None:
-    """Delete the files of databases that were dropped before the log's start."""
+    """Delete the files of databases that were dropped before the start of the log."""
     directory = datadir.generation_path(manifest.generation)
     records = catalog.databases
     kept = {one.file_name for each in records for one in (each, parts_record(each))}
@@ -146,7 +146,7 @@ def _remove_dropped(
         if not disk.exists(directory):
             continue
         for name in disk.listdir(directory):
-            # A name may hold dots and numbers of its own; only the last ending is not part of it.
+            # A database name may contain dots and digits, so remove only the last extension.
             file_name = name.removesuffix(".tmp").rpartition(".")[0]
             created = file_name.rpartition("-")[2]
             if file_name not in kept and created.isdecimal() and int(created) <= manifest.index:

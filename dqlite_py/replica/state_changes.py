@@ -35,11 +35,11 @@ from dqlite_py.replica.member_changes import apply_change, decode_context
 from dqlite_py.replica.membership import Membership
 from dqlite_py.replica.peer_port import PeerPort
 
-RECORDED_BYTES_MAX: Final = 256 << 20  # of the log that are kept for whoever records it
+RECORDED_BYTES_MAX: Final = 256 << 20  # of log retained for the log archiver
 
 
 class StateChanges:
-    """Applies what entries say; keeps the catalogue's history; trims the log."""
+    """Applies catalog and membership changes, ends the start-up replay, and trims the log."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class StateChanges:
         datadir: DataDir,
         replay_target: int,
     ) -> None:
-        """Until everything up to ``replay_target`` is in place no SQL runs (rule 2)."""
+        """No SQL runs until ``replay_target`` is applied (invariant "replay before SQL")."""
         self._env = env
         self._raw = raw
         self._databases = databases
@@ -58,13 +58,14 @@ class StateChanges:
         self._datadir = datadir
         self._replay_target = replay_target
         self._manifest_index = env.history.latest.index
-        self.replayed = False  # whether all that was durably committed at the start is in place
+        self.replayed = False  # whether all entries that were committed at start-up are applied
         self._open_for_sql = asyncio.Event()
         self.trims = 0
-        # Whoever records what is applied has it up to here, and wants the rest of the log.
+        # The last index that the log archiver has stored. Later entries are retained for it.
         self.recorded: int | None = None
-        self.unneeded_up_to = 0  # while disk space is short: no running member lacks these entries
-        self.removed_here = asyncio.Event()  # this member was removed from the cluster
+        # While disk space is short, the index that all running members have applied; otherwise 0.
+        self.unneeded_up_to = 0
+        self.removed_here = asyncio.Event()  # set when this member is removed from the cluster
 
     def connect(
         self,
@@ -95,7 +96,7 @@ class StateChanges:
 
     # --- databases --------------------------------------------------------------------------
     async def create(self, index: int, entry: CreateEntry) -> None:
-        """A database comes into being."""
+        """Create the database that the entry at ``index`` describes, and add it to the catalog."""
         if self._databases.named(entry.name) is not None:
             raise InvariantBroken(detail=f"entry {index} creates {entry.name} a second time")
         hosted = await self._databases.create(index, entry)
@@ -107,7 +108,7 @@ class StateChanges:
             await self.open(hosted)
 
     def drop(self, index: int, entry: DropEntry) -> None:
-        """A database is no more; its files go later."""
+        """Remove a database from the catalog. Its files are deleted later."""
         hosted = self._databases.created_at(entry.database)
         if hosted is None:
             raise InvariantBroken(detail=f"entry {index} drops {entry.database}, which is no more")
@@ -118,7 +119,7 @@ class StateChanges:
         self._on_dropped(hosted, index)
 
     def set_quota(self, index: int, entry: QuotaEntry) -> None:
-        """A database may have another size from now on."""
+        """Apply a change of a database's size quota."""
         hosted = self._databases.created_at(entry.database)
         if hosted is None:
             raise InvariantBroken(detail=f"entry {index} is for {entry.database}, which is no more")
@@ -127,11 +128,17 @@ class StateChanges:
         self._env.history.push(index, conf_state=None, catalog=catalog)
 
     async def replay(self) -> None:
-        """Return once ``replayed``, with the databases open: a checkpoint is SQL too."""
+        """Wait until the start-up replay has finished and the databases are open for SQL.
+
+        Checkpoints wait for this too, because SQLite performs them.
+        """
         await self._open_for_sql.wait()
 
     async def check_replayed(self) -> None:
-        """Once everything durably committed is in place, SQL may run (rule 2)."""
+        """Open the databases for SQL once all entries committed at start-up are applied.
+
+        See invariant "replay before SQL".
+        """
         if self.replayed or self._env.applied.index < self._replay_target:
             return
         self.replayed = True
@@ -140,7 +147,7 @@ class StateChanges:
         self._open_for_sql.set()
 
     async def open(self, hosted: HostedDatabase, start_index: int = 0) -> None:
-        """Let SQL run in a database that is in place; see ``Leadership.host``."""
+        """Open a fully replayed database for SQL, and give it a write pipeline."""
         try:
             await hosted.open_sql()
             if hosted.machine.remembers:
@@ -148,12 +155,12 @@ class StateChanges:
         except CorruptFile as error:
             if not self._databases.heals(error):
                 raise
-            return  # another file will be opened in its place
+            return  # the repair will open the replacement file
         self._leadership.host(hosted, start_index)
 
     # --- members ----------------------------------------------------------------------------
     def conf_change(self, entry: Entry) -> None:
-        """A membership change is committed: tell the core, the catalogue, the transport."""
+        """Apply a committed membership change to the Raft core, the catalog and the transport."""
         change = decode_conf_change(entry)
         conf_state = self._raw.apply_conf_change(change, index=entry.index)
         catalog = self._env.history.latest.catalog
@@ -176,30 +183,32 @@ class StateChanges:
             self.removed_here.set()
 
     def reset(self, version: Version) -> None:
-        """A snapshot replaced everything."""
+        """Continue from the catalog of a snapshot that has just been installed."""
         self._env.history.reset(version)
         self._leadership.stamper.reset(version)
         self._manifest_index = version.index
-        self.replayed = True  # it may have come before the log was through
+        self.replayed = True  # the snapshot may have arrived during the replay
         self._open_for_sql.set()
         self._peers.members_changed()
         primary = self._databases.primary
         if primary is not None:
-            primary.db.read_now(primary.machine.reloaded)  # counters come from SQLite
+            primary.db.read_now(primary.machine.reloaded)  # reload the counters from SQLite
 
-    # --- the log's start --------------------------------------------------------------------
+    # --- trimming the log -------------------------------------------------------------------------
     async def trim(self, base: int) -> None:
-        """Drop entries that no database of this member needs, but a tail for slow followers.
+        """Trim the log up to ``base``, except for entries that followers or the archiver still
+        need.
 
-        ``base`` is durable in every database's base file. Ordering: the manifest first (rule 5).
-        One at a time, and never beside an installation: the checkpointer's lock is held. After
-        DiskFull the log has either start, and the call may be repeated.
+        ``base`` must be durable for every database. The manifest is written first (invariant
+        "manifest before trim"). The caller holds the checkpointer's lock, which excludes other
+        trims and snapshot installation. After DiskFull, either start of the log may be durable, and
+        the call may be retried.
         """
         await self._discard_snapshot(self._env.applied.index)
         limits = self._env.limits
         index = self._storage.tail_start(base, limits.catch_up_entries, limits.catch_up_bytes)
         index = max(index, min(base, self.unneeded_up_to))
-        index = min(index, self._raw.applied)  # a leader applies its own before the core reads them
+        index = min(index, self._raw.applied)  # a leader applies its own batches ahead of the core
         floor = self._snapshot_floor()
         if floor is not None:
             index = min(index, floor)
@@ -217,7 +226,7 @@ class StateChanges:
             payload=catalogs.encode(self._leadership.stamper.recorded_in(version.catalog)),
         )
         before = self._manifest_index
-        self._manifest_index = index  # whoever asked may give up at any moment from here on
+        self._manifest_index = index  # set first, because the caller may be cancelled below
         try:
             await self.store_manifest(manifest)
         except DiskFull:
@@ -235,12 +244,12 @@ class StateChanges:
             self._env.files.run(self._storage.publish_compact(done.result()))
 
     async def store_manifest(self, manifest: Manifest) -> None:
-        """Replace the manifest, durably. Raises DiskFull."""
+        """Durably replace the manifest. Raises DiskFull."""
         disk = self._storage.reserve.disk
         await self._env.files.run(lambda: manifests.store(disk, self._datadir.path, manifest))
 
     async def restart_log(self, manifest: Manifest) -> None:
-        """Begin the log anew behind ``manifest``, durably; wait for space if necessary."""
+        """Durably replace the log by an empty one that follows ``manifest``. Waits for disk space."""
         install = partial(self._storage.install, manifest)
         result = await when_space_allows(lambda: self._env.log_worker.run(install))
         self._env.files.run(self._storage.publish_install(result))

@@ -1,6 +1,7 @@
-"""Parts of a transaction whose last part has not come, where the log does not have them (rule 24).
+"""Storage for the parts of a multi-part transaction that precede the start of the log.
 
-A snapshot may stand between the parts, and the log of who gets it begins there.
+A snapshot can be taken between two parts, and the recipient's log then starts there. The snapshot
+therefore carries the earlier parts in a separate file (invariant "multi-part transactions").
 """
 
 from __future__ import annotations
@@ -16,23 +17,23 @@ from dqlite_py.replica.catalog import DatabaseRecord
 from dqlite_py.seams import Disk
 from dqlite_py.vfs.sums import DamagedPageError, PageSums
 
-SUFFIX: Final = "+parts"  # no database's name has a plus in it
-_HEAD: Final = struct.Struct(">QI")  # index in the log, length
+SUFFIX: Final = "+parts"  # database names cannot contain a plus sign
+_HEAD: Final = struct.Struct(">QI")  # the log index and length of a part
 
 
 def parts_record(record: DatabaseRecord) -> DatabaseRecord:
-    """Return what the file is called that has parts for a database: it travels like one."""
+    """Return the record under which a database's parts file is stored and sent like a database."""
     return DatabaseRecord(record.name + SUFFIX, record.creation_index, record.page_size)
 
 
 class ReceivedParts:
-    """Parts that came with a snapshot, because the log begins behind them."""
+    """A file with the transaction parts that arrived in a snapshot and are not in the local log."""
 
     def __init__(self, disk: Disk, path: str, page_size: int, sums: array[int] | None) -> None:
-        """Find them in the file at ``path``. Raises CorruptFile or DiskFailed.
+        """Index the parts in the file at ``path``. Raises CorruptFile or DiskFailed.
 
-        ``sums`` has a checksum for every ``page_size`` bytes of the file, unless an earlier release
-        received it.
+        ``checksums`` has one checksum per ``page_size`` bytes of the file. It is None if an older
+        release received the file.
         """
         self._page_size = page_size
         self._sums = PageSums(page_size, sums)
@@ -47,11 +48,11 @@ class ReceivedParts:
 
     @property
     def indexes(self) -> list[int]:
-        """Where they were in the log."""
+        """The log indexes of the parts in this file."""
         return list(self._places)
 
     def get(self, index: int) -> bytes | None:
-        """Return the data of the entry at ``index`` if it is here."""
+        """Return the data of the entry at ``index``, or None if this file does not contain it."""
         place = self._places.get(index)
         return None if place is None else self._read(place[1], place[0])
 
@@ -73,11 +74,11 @@ class ReceivedParts:
 
 
 def part_at(index: int, received: ReceivedParts | None, storage: RaftStorage) -> bytes:
-    """Return the data of a part that came before, from the log or with a snapshot."""
+    """Return the entry data of an earlier part, from the snapshot's parts file or from the log."""
     found = None if received is None else received.get(index)
     return storage.entries(index, index + 1, 1)[0].data if found is None else found
 
 
 def packed(index: int, data: bytes) -> bytes:
-    """Return a part as ``ReceivedParts`` reads it."""
+    """Serialize one part in the format that ``SnapshotPartsFile`` reads."""
     return _HEAD.pack(index, len(data)) + data

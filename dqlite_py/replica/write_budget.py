@@ -1,4 +1,4 @@
-"""Ends an SQL transaction as soon as it outgrows its quota or a member's free space."""
+"""The budget that aborts a SQL transaction when it exceeds its quota or a member's free space."""
 
 from __future__ import annotations
 
@@ -24,9 +24,10 @@ _RESERVE: Final[Callable[[Floors], int]] = attrgetter("reserve_bytes")
 
 
 class WriteBudget:
-    """The ``sqlite.batch.Budget`` of one database on the leader.
+    """Enforces the quota and the free-space floors for one database's writes on the leader.
 
-    ``begin`` and ``spend`` run on the database's writer thread, the rest on the event loop.
+    It implements ``sqlite.batch.Budget``. ``begin`` and ``spend`` run on the database's writer
+    thread, and the other methods on the event loop.
     """
 
     def __init__(
@@ -40,20 +41,20 @@ class WriteBudget:
         self.cost = NO_COST
         self._start_bytes = 0  # the size of the database when the transaction began
         self._growth_left_bytes = _DELETION_GROWTH_BYTES
-        self._growth_taken_bytes = 0  # of that, by the running transaction
+        self._growth_taken_bytes = 0  # the part of that allowance which this transaction uses
         self._overdraws = False  # the running transaction is a small deletion below the reserve
 
     def reserve(self) -> None:
-        """Let the cost of the next transaction count for the other databases."""
+        """Register with the ledger, so that other databases see the next transaction's cost."""
         self._ledger.reservations[self._hosted.record.creation_index] = self
 
     def release(self) -> None:
-        """The transaction has ended, or it has been charged."""
+        """Remove the reservation of a transaction that has ended or has been charged."""
         self._ledger.reservations.pop(self._hosted.record.creation_index, None)
         self.cost = NO_COST
 
     def charge(self, index: int) -> None:
-        """The transaction has been proposed, and its last entry is at ``index``."""
+        """Turn the reservation into a charge for the proposed transaction that ends at ``index``."""
         self._ledger.charge(index, *self.cost, keys=False)
         self._growth_left_bytes -= self._growth_taken_bytes
         if self._overdraws:
@@ -61,13 +62,16 @@ class WriteBudget:
         self.release()
 
     def begin(self) -> None:
-        """See ``Budget.begin``."""
+        """(writer) Reset the budget at the start of a transaction."""
         self.cost, self._growth_taken_bytes, self._overdraws = NO_COST, 0, False
         self._start_bytes = self._hosted.db.size_bytes
         self._intent.reset()
 
     def spend(self, written_bytes: int, size_bytes: int) -> StatementError | None:
-        """See ``Budget.spend``. The machine checks the quota exactly when a request ends."""
+        """(writer) Return SQLITE_FULL if the transaction exceeds the quota or the free space.
+
+        This quota check is approximate. The state machine checks it exactly when a request ends.
+        """
         renew_slice()  # a few steps of a statement can write hundreds of megabytes
         quota_bytes, intent = self._hosted.record.quota_bytes, self._intent
         if not intent.is_limited:
@@ -79,8 +83,8 @@ class WriteBudget:
     def spend_space(
         self, written_bytes: int, size_bytes: int, *, deletes: bool = False
     ) -> StatementError | None:
-        """(writer) Like ``spend``, without the quota."""
-        # A savepoint that is rolled back gives no space of the overflow file back.
+        """(writer) Like ``spend``, but check only the free space and not the quota."""
+        # Rolling back a savepoint does not shrink the overflow file.
         written_bytes = max(written_bytes, self.cost.witness_bytes)
         growth_bytes = max(0, size_bytes - self._start_bytes)
         self.cost = cost = cost_of(written_bytes, growth_bytes, self._large_bytes)
@@ -97,7 +101,10 @@ class WriteBudget:
         return self._spend_on_deletion(cost)
 
     def _spend_on_deletion(self, cost: Cost) -> StatementError | None:
-        """A deletion must leave the reserve, unless it is small: then it is only paced."""
+        """Admit a deletion if it leaves the reserve free.
+
+        A small one is always admitted, but paced.
+        """
         if self._ledger.shortage(cost, _RESERVE, self) is None:
             return None
 
@@ -113,7 +120,7 @@ class WriteBudget:
 def budget_for(
     hosted: HostedDatabase, ledger: SpaceLedger, limits: ReplicaLimits
 ) -> WriteBudget | None:
-    """Return the budget of a database; None if its machine describes no transactions."""
+    """Return the write budget of a database, or None if its state machine has no ``intent``."""
     intent, large_bytes = hosted.machine.intent, limits.undivided_frames_bytes_max
     return None if intent is None else WriteBudget(hosted, intent, ledger, large_bytes)
 
@@ -131,7 +138,7 @@ def cost_of(written_bytes: int, growth_bytes: int, large_bytes: int) -> Cost:
 def refusal_for(
     shortage: Shortage, remedy: str = "Delete data and run VACUUM, or free space on that member"
 ) -> StatementError:
-    """Return SQLITE_FULL for a write that does not fit."""
+    """Return the SQLITE_FULL error for a write that does not fit on a member's disk."""
     available, needed, floor = (f"{max(0, size) / (1 << 20):.1f} MiB" for size in shortage[1:])
     return _full(
         f"database or disk is full: {shortage.member} lacks disk space ({available} available, "

@@ -1,6 +1,7 @@
-"""Who writes next: queued commands in batches, or one client's own transaction.
+"""The queues in front of a database's writer, for batched commands and interactive transactions.
 
-The `Pipeline` asks; what waits here is in order, bounded, and waits no longer than its time.
+The ``WritePipeline`` takes its next work from here. Waiting requests are served in order and have a
+deadline.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from dqlite_py.sqlite.replacement import Replacement
 
 
 def give(answer: Answer[Any], value: Any) -> None:
-    """Give ``value`` as the answer, a DqliteError as its failure; once."""
+    """Resolve a promise with ``value``, or fail it if that is a DqliteError, unless it is done."""
     if answer.done():
         return
     if isinstance(value, DqliteError):
@@ -44,13 +45,13 @@ def give(answer: Answer[Any], value: Any) -> None:
 
 
 def fail(answer: Answer[Any], error: Exception) -> None:
-    """Give ``error`` as the answer, unless there is one."""
+    """Fail a promise with ``error``, unless it is already done."""
     if not answer.done():
         answer.set_exception(error)
 
 
 class WriteQueue:
-    """One database's queue. Event loop only."""
+    """The bounded queue of write commands for one database. Event loop only."""
 
     def __init__(self, limits: ReplicaLimits, clock: Clock) -> None:
         self._limits = limits
@@ -60,9 +61,9 @@ class WriteQueue:
         self.size_bytes = 0
 
     def add(self, command: Any, size_bytes: int, deadline_s: float | None = None) -> Answer[Any]:
-        """Put a command at the end; its answer is still to be given. Raises TooManyRequests.
+        """Append a command and return the promise for its result. Raises TooManyRequests.
 
-        ``deadline_s`` is when it has waited too long; without it, a request's time from now.
+        ``deadline_s`` defaults to the request timeout from now.
         """
         limits = self._limits
         if (
@@ -78,7 +79,7 @@ class WriteQueue:
         return answer
 
     def expire(self) -> None:
-        """Answer RequestTimeout to those that waited too long; they never ran."""
+        """Fail the commands whose deadline has passed with RequestTimeout. They never ran."""
         now_s = self._clock.now_s()
         while self.waiting and self.waiting[0].deadline_s < now_s:
             request = self.waiting.popleft()
@@ -86,7 +87,7 @@ class WriteQueue:
             fail(request.answer, RequestTimeout())
 
     def take(self, most: int) -> list[Request]:
-        """Remove and return the next batch: at most so many, and not too large."""
+        """Remove and return the next batch, limited by ``max_commands`` and by the batch size."""
         taken: list[Request] = []
         size_bytes = 0
         waiting = self.waiting
@@ -95,60 +96,60 @@ class WriteQueue:
                 break
             request = waiting.popleft()
             self.size_bytes -= request.size_bytes
-            if request.answer.done():  # the caller gave up; nothing has run
+            if request.answer.done():  # the caller was cancelled before the command ran
                 continue
             size_bytes += request.size_bytes
             taken.append(request)
         return taken
 
     def give_back(self, taken: list[Request]) -> None:
-        """Put what was taken in front again."""
+        """Put requests back at the front of the queue, in their original order."""
         for request in reversed(taken):
             self.waiting.appendleft(request)
             self.size_bytes += request.size_bytes
 
     def fail(self, error: type[Exception]) -> None:
-        """Answer ``error`` to everything that waits."""
+        """Fail all queued commands with a new instance of ``error``."""
         for request in self.waiting:
             fail(request.answer, error())
         self.waiting.clear()
         self.size_bytes = 0
 
 
-_GATHER_FROM = 8  # commands expected from which on waiting for more pays
-_ENOUGH = 0.9  # of those expected: a few always take longer
+_GATHER_FROM = 8  # with fewer, delaying a batch does not pay off
+_ENOUGH = 0.9  # of the expected commands; a few are always late
 
 
 class Gathering:
-    """Decides when queued commands do better to wait for others and share an entry.
+    """Decides whether queued commands should wait for more, so that they share one log entry.
 
-    Every entry costs the whole cluster messages and disk writes, whatever its size. On top of an
-    uncommitted batch only many commands, or large ones, are worth one. With nothing below, those
-    whom the last batch answered are about to come again, so a short moment collects most of them. A
-    client that is alone, or one of a few, never waits.
+    Every entry costs the whole cluster messages and disk writes, regardless of its size. While a
+    batch is uncommitted, another one starts only for many commands or large ones. When no batch is
+    in flight, the clients of the previous batch are likely to send again, so a short delay collects
+    most of them. A single client, or one of a few, is never delayed.
 
-    Who is expected is counted anew at each commitment: those answered and those that queued up in
-    the meantime. So a crowd that has gone costs one moment, and one that comes late is still
-    counted.
+    The expected number of commands is recomputed at each commit, as those resolved plus those
+    queued meanwhile. A drop in load therefore costs only one delay.
     """
 
     def __init__(self, limits: ReplicaLimits, pump: Callable[[], None]) -> None:
-        """``pump`` is called when the moment of waiting is over."""
+        """``pump`` is called when the delay has elapsed."""
         self._limits = limits
         self._pump = pump
-        self.expected = 0  # one: a command comes alone, and nobody would join it in a moment
+        self.expected = 0  # 1 means that commands arrive one at a time
         self._timer: asyncio.TimerHandle | None = None
         self._over = False
 
     def committed(self, answered: int, queued: int) -> None:
-        """A batch has answered so many; ``queued`` others are waiting already."""
+        """Update the expected number of commands after a batch has committed."""
         self.expected = answered + queued
 
     def waits(self, commands: int, size_bytes: int = 0, *, on_top: bool) -> bool:
-        """Whether ``commands`` queued ones wait; ``on_top`` of a batch that is not committed.
+        """Return whether the queued commands should wait for more before they are executed.
 
-        They have ``size_bytes``: a few large transactions are worth an entry as many small ones.
-        If not, they are executed now, and those that come later have a moment of their own.
+        ``on_top`` means that an earlier batch is still uncommitted. ``size_bytes`` matters because
+        a few large commands justify an entry as much as many small ones. Returning False resets the
+        delay for the next batch.
         """
         if on_top:
             least, most = self._limits.overlap_bytes
@@ -176,7 +177,10 @@ class Gathering:
 
 
 class Turns:
-    """Who writes next: the batches of all, or one client's transaction. Event loop only."""
+    """Alternates a database's write lock between batches and interactive transactions.
+
+    Event loop only.
+    """
 
     def __init__(
         self,
@@ -187,7 +191,7 @@ class Turns:
         pump: Callable[[], None],
         transaction_bytes: Callable[[], int],
     ) -> None:
-        """``pump`` is called when somebody else may have the next turn."""
+        """``pump`` is called whenever the pipeline may be able to start new work."""
         self._transaction_bytes = transaction_bytes
         self._hosted = hosted
         self._limits = limits
@@ -199,11 +203,12 @@ class Turns:
         self.current: Transaction | None = None
         self._last: Last | None = None
 
-    # --- what a client asks -----------------------------------------------------------------
+    # --- called for clients -----------------------------------------------------------------------
     async def hold(self, limit_s: float) -> Transaction:
-        """Give the writer to one client for ``limit_s``, longer if nobody waits for it.
+        """Wait for the write lock, and begin an interactive transaction.
 
-        Raises NotLeader, LeaderChanged or RequestTimeout.
+        Once its client has been idle for ``limit_s`` in total, a waiting writer ends the
+        transaction. Raises NotLeader, LeaderChanged or RequestTimeout.
         """
         hold = Transaction(self, self._hosted, limit_s)
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -215,7 +220,7 @@ class Turns:
             await self._barrier.wait()
             await hold.begin(self._transaction_bytes())
         except BaseException as error:
-            if hold is self.current:  # its turn may have come in the moment of giving up
+            if hold is self.current:  # the lock may have been granted just before the error
                 hold.abandon()
             if isinstance(error, TimeoutError):
                 raise RequestTimeout from None
@@ -229,7 +234,7 @@ class Turns:
         return math.inf if max_bytes > self._limits.entry_frames_bytes_max else max_bytes
 
     def finish(self, last: Callable[[], BatchOutcome]) -> Answer[Any]:
-        """Commit the present transaction: ``last`` does it, on the writer, when it may."""
+        """Queue the commit of the current transaction. The pipeline runs ``last`` on the writer."""
         assert self.current is not None
         self.current.end()
         answer: Answer[Any] = Answer()
@@ -238,7 +243,7 @@ class Turns:
         return answer
 
     def abandon(self) -> None:
-        """Roll the present transaction back; then others write again."""
+        """Roll back the current transaction, then release the write lock."""
         hold = self.current
         assert hold is not None
         hold.end()
@@ -248,33 +253,36 @@ class Turns:
             error = None if ended.cancelled() else ended.exception()
             if error is not None:
                 self.tasks.fail(error)
-            elif hold is self.current:  # else a rollback of everything came before
+            elif hold is self.current:  # otherwise the pipeline was stopped meanwhile
                 self.current = None
                 self._pump()
 
         future.add_done_callback(done)
 
-    # --- what the pipeline asks -------------------------------------------------------------
+    # --- called by the pipeline -------------------------------------------------------------------
     @property
     def wanted(self) -> bool:
-        """Whether a transaction waits for the writer."""
+        """Whether an interactive transaction is waiting for the write lock."""
         while self.waiting and self.waiting[0][1].done():
-            self.waiting.popleft()  # the client gave up
+            self.waiting.popleft()  # its client was cancelled or timed out
         return bool(self.waiting)
 
     def is_next(self, queued: int) -> bool:
-        """Whether a transaction comes before the ``queued`` commands: they take turns."""
+        """Return whether a waiting transaction goes before the ``queued`` commands. They alternate."""
         return self.wanted and (self.after_batch or not queued)
 
     def grant(self) -> None:
-        """Give the writer to the next transaction."""
+        """Give the write lock to the next waiting transaction."""
         hold, turn = self.waiting.popleft()
         self.current, self.after_batch = hold, False
         hold.granted(self._pump)
         turn.set_result(None)
 
     def last(self, queued: int) -> Last | None:
-        """Return what commits the transaction, if it is to; end it if it is late and in the way."""
+        """Return the current transaction's pending commit, or None if it has not requested one.
+
+        An overdue transaction is rolled back if other writers are waiting.
+        """
         last, self._last = self._last, None
         if last is not None:
             self.current = None
@@ -283,7 +291,10 @@ class Turns:
         return last
 
     def fail(self, error: type[Exception]) -> None:
-        """Whoever has the writer or waits for it is answered ``error``; the rest is rolled back."""
+        """End the current transaction, and fail its commit and all waiters with ``error``.
+
+        The caller must roll back the database.
+        """
         current, self.current = self.current, None
         if current is not None:
             current.end()
@@ -299,34 +310,34 @@ Last = tuple[Request, Callable[[], BatchOutcome]]
 
 
 class Transaction:
-    """A transaction with which a client goes on over several calls (rule 10). Event loop only.
+    """A transaction that spans several requests of one client. Event loop only.
 
-    It has the writer of its database to itself. It begins when nothing is speculative and a read
-    round has shown that this member still leads, so it rests on committed state alone. The time in
-    which its client may think is short, but it only ends when somebody waits: a client that thinks,
-    or has vanished, is in nobody's way as long as it is alone.
+    It holds the database's write lock. It begins when there is no speculation and a read barrier
+    has confirmed the leadership, so it sees only committed state (invariant "exclusive
+    transaction"). The client's idle time is limited, but the limit is enforced only when another
+    writer is waiting.
     """
 
     def __init__(self, turns: Turns, hosted: HostedDatabase, limit_s: float) -> None:
         self._turns = turns
         self._hosted = hosted
         self._left_s = limit_s
-        self._ends_s = 0.0  # while its client thinks: when that has lasted too long
+        self._ends_s = 0.0  # while the client is idle: when its time runs out
         self._timer: asyncio.TimerHandle | None = None
         self._late: Callable[[], object] = bool
         self.overdue = False
         self.over = False
         self.database = hosted.status()
         self.machine = hosted.machine
-        self.max_replacement_bytes = 0.0  # known once it has begun
+        self.max_replacement_bytes = 0.0  # set by ``begin``
 
     def granted(self, late: Callable[[], None]) -> None:
-        """The writer is free for it: its time begins; ``late`` is called when that is over."""
+        """Start counting the client's idle time. ``on_overdue`` is called when it is used up."""
         self._late = late
         self._think()
 
     def _think(self) -> None:
-        """Its time passes until a statement runs."""
+        """Count the client's idle time until its next statement."""
 
         def overdue() -> None:
             self.overdue = True
@@ -341,16 +352,16 @@ class Transaction:
         timer, self._timer = self._timer, None
         if timer is not None:
             timer.cancel()
-            # Not what the timer says: uvloop's does not know when nothing was left.
+            # Do not use ``timer.when()``: uvloop does not provide it for a delay of zero.
             self._left_s = max(0.0, self._ends_s - asyncio.get_running_loop().time())
 
     def end(self) -> None:
-        """Nothing more can be done in it."""
+        """Mark the transaction as ended, so that it accepts no further statements."""
         self.over = True
         self._stop_thinking()
 
     async def begin(self, most_bytes: int) -> None:
-        """Open the transaction; it may change so many bytes of pages."""
+        """Begin the SQLite transaction, which may change up to ``max_bytes`` of pages."""
         if self.over:
             raise TransactionEnded
         self.database = self._hosted.status()
@@ -358,9 +369,10 @@ class Transaction:
         await self._hosted.writer.run(partial(self._hosted.db.begin, most_bytes))
 
     async def run(self, job: Callable[[Session], T]) -> T:
-        """Run ``job`` in it, on the writer; a few errors of SQLite end it.
+        """Run ``job`` inside the transaction on the writer thread, and return its result.
 
-        Raises what the job raises, TransactionEnded, or RequestTooLarge. To cancel it ends all.
+        Raises the job's error, TransactionEnded or RequestTooLarge. Cancellation, and a few SQLite
+        errors, end the transaction.
         """
         if self.over:
             raise TransactionEnded
@@ -369,13 +381,13 @@ class Transaction:
         try:
             return await self._hosted.writer.run(lambda: database.within(job))
         except asyncio.CancelledError:
-            self.abandon()  # behind the job, which may still run: nobody may look at it meanwhile
+            self.abandon()  # the rollback queues behind the job, which may still be running
             raise
         except CorruptFile as error:
             self._turns.tasks.fail(error)
             raise TransactionEnded from error
         except RequestRefused as error:
-            if self.over:  # others ended it meanwhile: whoever hears of the refusal alone goes on
+            if self.over:  # a plain refusal would suggest that the transaction continues
                 raise TransactionEnded from error
             raise
         finally:
@@ -384,10 +396,10 @@ class Transaction:
             self._think()
 
     def commit(self, last: Callable[[Session], T]) -> Awaitable[T]:
-        """Run ``last``, then commit; ``last``'s result is the answer, once Raft has committed too.
+        """Run ``last`` and commit. The awaitable yields its result once Raft has committed too.
 
-        What is raised ends the transaction: what ``last`` raises, TransactionEnded,
-        RequestTooLarge, NotLeader without effect, or OutcomeUnknown.
+        Any error ends the transaction: that of ``last``, TransactionEnded, RequestTooLarge,
+        NotLeader (no effect) or OutcomeUnknown.
         """
         database = self._hosted.db
         return self._finish(lambda: (database.within(last), database.commit()))
@@ -427,7 +439,7 @@ class Transaction:
                 result, outcome = commit()
             except Fatal:
                 raise
-            except DqliteError as error:  # an answer; nothing of the transaction is left
+            except DqliteError as error:  # a refusal, which rolls back the whole transaction
                 database.abandon()
                 return BatchOutcome([error], None, database.position())
             return BatchOutcome([result], outcome.batch, outcome.position)
@@ -435,6 +447,6 @@ class Transaction:
         return self._turns.finish(finish)
 
     def abandon(self) -> None:
-        """Roll it back, unless it is over."""
+        """Roll back the transaction, unless it has already ended."""
         if not self.over:
             self._turns.abandon()
