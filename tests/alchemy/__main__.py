@@ -1,7 +1,7 @@
-"""Run SQLAlchemy's own suite on the dialects.
+"""Run SQLAlchemy's dialect compliance suite on the dialects.
 
-``python -m tests.alchemy [--members N] [--asyncio] [--part] [ARGUMENT OF PYTEST...]``; without
-``--members`` the service is its double, in this process.
+``python -m tests.alchemy [--members N] [--asyncio] [--part] [PYTEST ARGUMENT...]``. Without
+``--members``, the suite runs against the fake SQL service in this process.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ HERE = Path(__file__).resolve().parent
 
 @contextmanager
 def servers(members: int) -> Iterator[list[str]]:
-    """Yield the addresses of a new cluster, or of the double."""
+    """Yield the addresses of a new cluster, or of the fake service if ``members`` is 0."""
     if members:
         with Cluster(size=members) as cluster:
             yield cluster.start().endpoints

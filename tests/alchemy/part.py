@@ -1,4 +1,4 @@
-"""The modules of the suite that ask most of the driver; ``--part`` takes this for ``suite``."""
+"""The modules of SQLAlchemy's suite that exercise the driver most. ``--part`` runs only these."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What SQLAlchemy's suite may ask of the dialects, and why it may not ask the rest.
+"""The features that SQLAlchemy's suite may test, and the reasons for those that it may not.
 
-What stands in neither list is as SQLAlchemy has it for all databases.
+A feature in neither list keeps SQLAlchemy's default.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ CAN_NOT = {
 
 
 class Requirements(SuiteRequirements):
-    """Requirements of both dialects."""
+    """The feature requirements of both dialects, filled in from the two lists."""
 
     def get_isolation_levels(self, config: Any) -> dict[str, Any]:
         return {"default": "DEFERRED", "supported": [*ISOLATION_LEVELS, AUTOCOMMIT]}
@@ -126,7 +126,10 @@ class Requirements(SuiteRequirements):
 
 
 def _requirement(reason: str) -> property:
-    """Return a requirement that skips for ``reason``, or never; the suite adds to what it gets."""
+    """Return a requirement that skips for ``reason``, or never skips if that is empty.
+
+    Each access builds a new object, because the suite modifies it.
+    """
     predicate = exclusions.BooleanPredicate(bool(reason), reason)
     return property(lambda self: exclusions.skip_if(predicate))
 
@@ -139,7 +142,7 @@ for name, reason in CAN_NOT.items():
 
 @provision.generate_driver_url.for_db("dqlite")
 def _same_url(url: Any, driver: str, query: str) -> Any:
-    """There is one driver for each URL."""
+    """Return the URL unchanged, because each URL has only one driver."""
     return url
 
 

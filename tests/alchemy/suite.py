@@ -5,7 +5,7 @@ from __future__ import annotations
 from sqlalchemy.testing import config
 from sqlalchemy.testing.suite import *  # noqa: F403
 
-# Some of its tests use a second schema whatever the requirements say. There is only this one.
+# Some tests use a second schema regardless of the requirements. Only "main" exists.
 for one in config.Config.all_configs():
     one.test_schema = "main"
 config.test_schema = "main"

@@ -1,8 +1,8 @@
-"""Runs a program with one interruption, and checks its history against ``sqlite3``.
+"""A runner that interrupts a program once, and a checker that compares its history with sqlite3.
 
-The application catches the interruption, retries the step or not, and goes on. It rolls back only
-when the driver raises TransactionLost or OutcomeUnknown. The history is correct if ``sqlite3``
-produces it with the interrupted step applied entirely or not at all.
+The application catches the interruption, may retry the step, and continues. It rolls back only when
+the driver raises TransactionLost or OutcomeUnknown. The history is correct if ``sqlite3`` produces
+it with the interrupted step applied entirely or not at all.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class Run:
 
 
 def check(history, open_model):
-    """Raise AssertionError unless some fate of the interrupted step explains the history."""
+    """Raise AssertionError unless some outcome of the interrupted step explains the history."""
     differences = []
     for description, events in _explanations(history):
         with closing(open_model()) as connection:

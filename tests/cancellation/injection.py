@@ -1,4 +1,4 @@
-"""Interrupts the driver at the Nth point at which a cancellation or a signal can reach it."""
+"""Fault injectors that interrupt the driver at the Nth possible cancellation or signal point."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Injector:
     def __init__(self, point, error_type):
         self.error_type = error_type
         self.fired = False
-        self.passed = []  # the place in the code of each point
+        self.passed = []  # the code location of each point
         self._point = point
 
     def disarm(self):

@@ -1,4 +1,4 @@
-"""Short random programs that reach every path of the driver, and how their steps are run."""
+"""Short random programs that reach every path of the driver, and the runners of their steps."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ STREAM = """WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT
 
 
 class Step(NamedTuple):
-    """``action`` names a method of ``Client`` and of ``Model``."""
+    """One step of a program. ``action`` names a method of ``StepRunner``."""
 
     action: str
     arguments: tuple[Any, ...] = ()
@@ -138,7 +138,7 @@ class Client:
         blob.write(data)
 
     def read_blob(self):
-        """Read the whole blob; after an interruption, go on with the same handle."""
+        """Read the whole blob. After an interruption, continue with the same handle."""
         if self._blob is None:
             self._blob = self.connection.blobopen("file", "data", 1)
         data, self._blob = self._blob.read(), None
@@ -149,7 +149,7 @@ class Client:
 
 
 class Model(Client):
-    """The same on ``sqlite3``, whose open cursors and blobs would hold the transaction."""
+    """Runs steps on ``sqlite3``, without open cursors or blobs, which would hold a transaction."""
 
     def open(self, sql):
         self._cursor = self.connection.execute(sql).fetchall()

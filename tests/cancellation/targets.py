@@ -33,7 +33,7 @@ SIGNAL_ERRORS = (KeyboardInterrupt, TimeoutError, SoftTimeLimitError)
 
 
 class Servers:
-    """Real servers. The leader changes only if there are several."""
+    """A target of real servers. Its leader can change only if there are several."""
 
     def __init__(self, cluster):
         self._cluster = cluster
@@ -69,7 +69,7 @@ class Channels(Servers):
 
 
 class OlderServer(Servers):
-    """The test double, which requires a login, and echoes no sequence numbers, as older servers."""
+    """A fake service that requires a login and, like older servers, echoes no sequence numbers."""
 
     def __init__(self, fake):
         self._fake = fake
@@ -85,13 +85,13 @@ class OlderServer(Servers):
 
 
 class Embedded:
-    """A member in this process."""
+    """A target that is an embedded member in this process."""
 
     def __init__(self, node):
         self.connect, self.aconnect = node.connect, node.aconnect
 
     def change_leader(self, random):
-        """Do nothing: it is the only member."""
+        """Do nothing, because the cluster has only one member."""
 
     def settle(self):
         """Do nothing: runs share no state."""

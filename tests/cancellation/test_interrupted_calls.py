@@ -130,7 +130,7 @@ def test_a_timeout_of_a_signal_handler_is_not_taken_for_a_network_failure(server
 def test_an_interrupted_write_cannot_overtake_the_next_one(
     url, connection, monkeypatch, level, arrives_first
 ):
-    """The request is held back as by a stalled server, and delivered later."""
+    """The request is held back, as a stalled server would do, and delivered later."""
     held = []
 
     async def hold(_wire, _method, request, *_):

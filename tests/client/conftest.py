@@ -1,4 +1,4 @@
-"""What the driver's tests talk to: a fresh database, through each face of the driver."""
+"""Fixtures that give each driver test a fresh database, through each interface of the driver."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def service() -> Iterator[FakeSql]:
 
 @pytest.fixture(params=["sqlite3", "sync", "asyncio"])
 def driver(request: pytest.FixtureRequest, tmp_path: Path, service: FakeSql) -> Iterator[Driver]:
-    """A driver whose database is its test's own."""
+    """A driver (sqlite3, blocking or asyncio) with a database that only this test uses."""
     if request.param == "sqlite3":
         opened = of_file(tmp_path)
     else:
@@ -31,7 +31,7 @@ def driver(request: pytest.FixtureRequest, tmp_path: Path, service: FakeSql) -> 
 
 @pytest.fixture(params=["sync", "asyncio"])
 def own(request: pytest.FixtureRequest) -> Iterator[tuple[Driver, FakeSql]]:
-    """A driver and a service that nobody else uses, for tests that break calls or count them."""
+    """A driver with a private fake service, for tests that inject faults or count calls."""
     with FakeSql() as fake:
         opened = Driver(request.param, fake.url())
         yield opened, fake

@@ -50,7 +50,7 @@ def registry():
 
 
 def bound(connection):
-    """Return what each value becomes, by position and by name."""
+    """Return the value and type that SQLite receives for each value, by position and by name."""
     return [
         connection.execute(sql, parameters).fetchall()
         for value in VALUES

@@ -1,4 +1,4 @@
-"""What programs written for sqlite3 rest on, asked of sqlite3, the driver and its asyncio twin."""
+"""Behaviour that sqlite3 programs rely on, checked on sqlite3 and both interfaces of the driver."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CREATE TABLE child(of REFERENCES parent ON DELETE CASCADE);
 INSERT INTO parent VALUES(1, 'ann');
 INSERT INTO child VALUES(1);
 """
-# What `sqlite3 old.db .dump` prints, the child before its parent.
+# The output of `sqlite3 old.db .dump`, with the child table before its parent.
 DUMP = """PRAGMA foreign_keys=OFF;
 BEGIN TRANSACTION;
 CREATE TABLE child(of REFERENCES parent);
@@ -42,7 +42,9 @@ def one(connection: Any, sql: str) -> Any:
 
 
 # --- foreign keys -----------------------------------------------------------------------------
-def test_foreign_keys_are_off_until_a_connection_asks(driver: Driver, connection: Any) -> None:
+def test_foreign_keys_are_off_until_a_connection_enables_them(
+    driver: Driver, connection: Any
+) -> None:
     orphan = "INSERT INTO child VALUES(9)"
     assert one(connection, "PRAGMA foreign_keys") == (0,)
     connection.execute(orphan)
@@ -59,7 +61,7 @@ def test_foreign_keys_are_off_until_a_connection_asks(driver: Driver, connection
     other.rollback()
 
 
-def test_foreign_keys_stay_as_they_are_within_a_transaction(connection: Any) -> None:
+def test_foreign_keys_cannot_be_switched_within_a_transaction(connection: Any) -> None:
     connection.execute("INSERT INTO parent VALUES(2, 'bob')")
     connection.execute("PRAGMA foreign_keys = ON")
     assert one(connection, "PRAGMA foreign_keys") == (0,)
@@ -69,7 +71,7 @@ def test_foreign_keys_stay_as_they_are_within_a_transaction(connection: Any) -> 
     assert one(connection, "PRAGMA foreign_keys") == (1,)
 
 
-def test_a_table_is_altered_as_sqlite_advises(connection: Any) -> None:
+def test_sqlites_recommended_table_rebuild_works(connection: Any) -> None:
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("PRAGMA foreign_keys = OFF")
     connection.executescript(
@@ -94,7 +96,7 @@ def test_a_dump_is_loaded_whatever_the_order_of_its_tables(driver: Driver) -> No
     assert one(connection, "SELECT * FROM child JOIN parent ON of = id") == (1, 1)
 
 
-def test_the_url_and_the_arguments_ask_for_foreign_keys(driver: Driver) -> None:
+def test_the_foreign_keys_argument_enables_foreign_keys(driver: Driver) -> None:
     if driver.kind == "sqlite3":
         not_applicable("sqlite3 has no such argument")
     connection = driver.connect(foreign_keys=True)
@@ -104,9 +106,9 @@ def test_the_url_and_the_arguments_ask_for_foreign_keys(driver: Driver) -> None:
         connection.execute("INSERT INTO child VALUES(9)")
 
 
-# --- what a connection remembers --------------------------------------------------------------
+# --- connection state -----------------------------------------------------------------------------
 @pytest.mark.parametrize("told", ["SELECT last_insert_rowid(), changes()", "SELECT * FROM told"])
-def test_the_functions_of_a_connection_tell_of_its_own_statements(
+def test_change_counters_reflect_only_the_connections_own_statements(
     driver: Driver, connection: Any, told: str
 ) -> None:
     connection.execute("CREATE VIEW told AS SELECT last_insert_rowid(), changes()")
@@ -126,7 +128,7 @@ def test_the_functions_of_a_connection_tell_of_its_own_statements(
 
 
 @pytest.mark.parametrize("isolation_level", ["DEFERRED", None])
-def test_what_a_constraint_refuses_has_changed_nothing(
+def test_a_constraint_violation_changes_no_rows(
     driver: Driver, isolation_level: str | None
 ) -> None:
     connection = driver.connect(isolation_level=isolation_level)
@@ -139,7 +141,7 @@ def test_what_a_constraint_refuses_has_changed_nothing(
     connection.commit()
 
 
-def test_of_many_runs_the_last_one_says_what_has_changed(driver: Driver) -> None:
+def test_changes_after_executemany_counts_only_the_last_execution(driver: Driver) -> None:
     connection = driver.connect()
     connection.execute("CREATE TABLE small(n)")
     assert connection.executemany("INSERT INTO small VALUES(?)", [(1,), (2,), (2,)]).rowcount == 3
@@ -149,16 +151,16 @@ def test_of_many_runs_the_last_one_says_what_has_changed(driver: Driver) -> None
         connection.execute("ROLLBACK TO none")
 
 
-def test_a_connection_counts_all_that_it_has_changed(connection: Any) -> None:
+def test_total_changes_includes_cascaded_deletes(connection: Any) -> None:
     before = one(connection, "SELECT total_changes()")[0]
     connection.execute("PRAGMA foreign_keys = ON")
-    connection.execute("DELETE FROM parent")  # and a child with it
+    connection.execute("DELETE FROM parent")  # cascades to one child
     connection.commit()
     assert one(connection, "SELECT total_changes()") == (before + 2,)
 
 
 @pytest.mark.parametrize("isolation_level", ["DEFERRED", None])
-def test_a_virtual_tables_own_rows_count_in_the_total_alone(
+def test_shadow_table_rows_count_only_in_total_changes(
     driver: Driver, isolation_level: str | None
 ) -> None:
     connection = driver.connect(isolation_level=isolation_level)
@@ -172,7 +174,7 @@ def test_a_virtual_tables_own_rows_count_in_the_total_alone(
 
 
 @pytest.mark.parametrize("isolation_level", ["DEFERRED", None])
-def test_a_trigger_learns_what_its_own_statements_have_changed(
+def test_changes_in_a_trigger_counts_the_triggers_own_statements(
     driver: Driver, isolation_level: str | None
 ) -> None:
     connection = driver.connect(isolation_level=isolation_level)
@@ -199,13 +201,13 @@ def test_a_trigger_learns_what_its_own_statements_have_changed(
         *("temp_store=MEMORY", "mmap_size=0", "recursive_triggers=ON", "legacy_alter_table=OFF"),
     ],
 )
-def test_what_programs_say_after_connecting_is_accepted(connection: Any, pragma: str) -> None:
+def test_common_setup_pragmas_are_accepted(connection: Any, pragma: str) -> None:
     connection.execute(f"PRAGMA {pragma}").fetchall()
     connection.execute("INSERT INTO parent(name) VALUES('bob')")
     connection.commit()
 
 
-def test_a_connection_for_queries_only_refuses_to_write(driver: Driver, connection: Any) -> None:
+def test_a_query_only_connection_refuses_writes(driver: Driver, connection: Any) -> None:
     connection.execute("PRAGMA query_only = ON")
     with pytest.raises(driver.module.OperationalError, match="readonly"):
         connection.execute("INSERT INTO parent(name) VALUES('bob')")
@@ -216,7 +218,7 @@ def test_a_connection_for_queries_only_refuses_to_write(driver: Driver, connecti
     connection.commit()
 
 
-def test_recursive_triggers_are_a_connections_own(connection: Any) -> None:
+def test_recursive_triggers_is_a_per_connection_setting(connection: Any) -> None:
     connection.executescript(
         """CREATE TABLE n(i);
         CREATE TRIGGER more AFTER INSERT ON n WHEN new.i < 5 BEGIN
@@ -231,7 +233,7 @@ def test_recursive_triggers_are_a_connections_own(connection: Any) -> None:
     connection.commit()
     assert one(connection, "SELECT count(*) FROM n") == (7,)
     connection.execute("INSERT INTO n VALUES(5)")
-    connection.execute("PRAGMA recursive_triggers = OFF")  # from here on
+    connection.execute("PRAGMA recursive_triggers = OFF")  # takes effect immediately
     connection.execute("INSERT INTO n VALUES(1)")
     assert one(connection, "SELECT count(*) FROM n") == (10,)
     connection.execute("PRAGMA recursive_triggers = ON")
@@ -240,10 +242,10 @@ def test_recursive_triggers_are_a_connections_own(connection: Any) -> None:
     connection.commit()
 
 
-def test_a_table_is_made_anew_within_a_transaction(connection: Any) -> None:
+def test_a_table_is_rebuilt_within_a_transaction(connection: Any) -> None:
     connection.executescript("CREATE TABLE t(a, b); CREATE VIEW v AS SELECT a FROM t;")
     connection.execute("INSERT INTO t VALUES(1, 2)")
-    connection.execute("PRAGMA legacy_alter_table = ON")  # else the view is in the way
+    connection.execute("PRAGMA legacy_alter_table = ON")  # otherwise the view blocks the rename
     connection.execute("CREATE TABLE other AS SELECT a FROM t")
     connection.execute("DROP TABLE t")
     connection.execute("ALTER TABLE other RENAME TO t")
@@ -253,7 +255,7 @@ def test_a_table_is_made_anew_within_a_transaction(connection: Any) -> None:
 
 
 # --- transactions -----------------------------------------------------------------------------
-def test_a_schema_is_kept_without_a_commit(driver: Driver, connection: Any) -> None:
+def test_ddl_persists_without_a_commit(driver: Driver, connection: Any) -> None:
     connection.execute("CREATE TABLE more(a)")
     assert not connection.in_transaction
     connection.execute("INSERT INTO more VALUES(1)")
@@ -262,7 +264,7 @@ def test_a_schema_is_kept_without_a_commit(driver: Driver, connection: Any) -> N
     assert one(driver.connect(), "SELECT count(*) FROM more") == (0,)
 
 
-def test_a_savepoint_outside_of_a_transaction_is_one(driver: Driver, connection: Any) -> None:
+def test_a_savepoint_outside_a_transaction_begins_one(driver: Driver, connection: Any) -> None:
     connection.execute("SAVEPOINT outer")
     connection.execute("INSERT INTO parent(name) VALUES('bob')")
     connection.execute("SAVEPOINT inner")
@@ -275,7 +277,7 @@ def test_a_savepoint_outside_of_a_transaction_is_one(driver: Driver, connection:
     assert one(driver.connect(), "SELECT count(*) FROM parent") == (2,)
 
 
-def test_without_a_level_of_isolation_each_statement_is_kept(driver: Driver) -> None:
+def test_isolation_level_none_commits_each_statement(driver: Driver) -> None:
     connection = driver.connect(isolation_level=None)
     connection.executescript(FAMILY)
     connection.execute("INSERT INTO parent(name) VALUES('bob')")
@@ -287,7 +289,7 @@ def test_without_a_level_of_isolation_each_statement_is_kept(driver: Driver) -> 
     assert one(driver.connect(), "SELECT count(*) FROM parent") == (2,)
 
 
-def test_levels_of_isolation_can_change(driver: Driver, connection: Any) -> None:
+def test_the_isolation_level_can_be_changed(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio":
         not_applicable("what may ask a server can not be set")
     for level in ("DEFERRED", "IMMEDIATE", None, "EXCLUSIVE", ""):
@@ -296,18 +298,18 @@ def test_levels_of_isolation_can_change(driver: Driver, connection: Any) -> None
         assert connection.in_transaction is (level is not None)
         connection.commit()
     connection.execute("INSERT INTO parent(name) VALUES('eve')")
-    connection.isolation_level = None  # which commits
+    connection.isolation_level = None  # this commits
     assert one(driver.connect(), "SELECT count(*) FROM parent") == (7,)
 
 
-def test_libraries_find_the_usual_control_of_transactions(driver: Driver) -> None:
+def test_autocommit_reports_legacy_transaction_control(driver: Driver) -> None:
     if driver.kind == "sqlite3" and sys.version_info < (3, 12):
         not_applicable("sqlite3 has no autocommit before Python 3.12")
     usual = getattr(sqlite3, "LEGACY_TRANSACTION_CONTROL", -1)
     assert driver.connect().autocommit == usual
     assert driver.connect(isolation_level=None).autocommit == usual
     assert driver.connect(autocommit=True).autocommit is True
-    if driver.kind != "sqlite3":  # whose -1 is true
+    if driver.kind != "sqlite3":  # sqlite3's -1 is truthy
         connection = driver.connect()
         assert not connection.autocommit
         assert connection.autocommit == False  # noqa: E712 - as programs write it
@@ -316,7 +318,7 @@ def test_libraries_find_the_usual_control_of_transactions(driver: Driver) -> Non
 
 # --- values -----------------------------------------------------------------------------------
 class Point:
-    """Known to SQLite by its own word."""
+    """A value that adapts itself with ``__conform__``."""
 
     def __init__(self, x: int, y: int) -> None:
         self.x, self.y = x, y
@@ -326,7 +328,7 @@ class Point:
 
 
 class Colour:
-    """Known to SQLite by an adapter."""
+    """A value that needs a registered adapter."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -349,7 +351,7 @@ def test_values_are_adapted_and_converted(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("factory", [bytes, bytearray, lambda data: data.decode()[::-1]])
-def test_texts_are_made_as_asked(connection: Any, factory: Any) -> None:
+def test_text_factory_converts_text_values(connection: Any, factory: Any) -> None:
     connection.text_factory = factory
     rows = connection.execute("SELECT name, id, x'00' FROM parent").fetchall()
     assert rows == [(factory(b"ann"), 1, b"\0")]
@@ -357,14 +359,14 @@ def test_texts_are_made_as_asked(connection: Any, factory: Any) -> None:
     assert one(connection, "SELECT name FROM parent") == ("ann",)
 
 
-def test_a_closed_cursor_still_tells_how_many_rows_it_changed(connection: Any) -> None:
+def test_a_closed_cursor_keeps_its_rowcount(connection: Any) -> None:
     cursor = connection.execute("INSERT INTO parent(name) VALUES('bob'), ('eve')")
     cursor.close()
     assert cursor.rowcount == 2
     connection.commit()
 
 
-# --- the rest of a connection -----------------------------------------------------------------
+# --- other features of a connection ---------------------------------------------------------------
 ARGUMENTS = (
     *({"timeout": 5}, {"check_same_thread": False}, {"isolation_level": "EXCLUSIVE"}),
     *({"detect_types": 1}, {"cached_statements": 9}, {"uri": False}),
@@ -372,7 +374,9 @@ ARGUMENTS = (
 
 
 @pytest.mark.parametrize("arguments", ARGUMENTS, ids=str)
-def test_arguments_of_sqlite3_are_taken(driver: Driver, arguments: dict[str, Any]) -> None:
+def test_keyword_arguments_of_sqlite3_are_accepted(
+    driver: Driver, arguments: dict[str, Any]
+) -> None:
     assert one(driver.connect(**arguments), "SELECT 1") == (1,)
 
 
@@ -396,7 +400,7 @@ def test_a_database_is_dumped_and_copied(driver: Driver, connection: Any) -> Non
         other.close()
 
 
-def test_what_is_of_one_machine_says_what_to_do_instead(driver: Driver, connection: Any) -> None:
+def test_unsupported_local_features_suggest_an_alternative(driver: Driver, connection: Any) -> None:
     if driver.kind != "sync":
         not_applicable("sqlite3 has it, the twin has no such method")
     with pytest.raises(sqlite3.NotSupportedError, match="compute"):
@@ -405,7 +409,7 @@ def test_what_is_of_one_machine_says_what_to_do_instead(driver: Driver, connecti
     assert connection.total_changes == 2
 
 
-def test_a_connection_may_be_of_a_class_of_the_programs(driver: Driver) -> None:
+def test_factory_creates_a_connection_subclass(driver: Driver) -> None:
     if driver.kind == "asyncio":
         not_applicable("aconnect() makes its own")
     connection = driver.connect(factory=type("Mine", (driver.module.Connection,), {"mine": True}))
@@ -413,7 +417,7 @@ def test_a_connection_may_be_of_a_class_of_the_programs(driver: Driver) -> None:
     assert one(connection, "SELECT 1") == (1,)
 
 
-def test_a_value_too_large_for_a_request_is_never_to_be_run_again(driver: Driver) -> None:
+def test_an_oversized_value_raises_data_error_and_not_a_retryable_error(driver: Driver) -> None:
     if driver.kind == "sqlite3":
         not_applicable("it takes a gigabyte")
     for autocommit in (True, False):
@@ -426,7 +430,7 @@ def test_a_value_too_large_for_a_request_is_never_to_be_run_again(driver: Driver
         connection.commit()
 
 
-def test_rows_may_be_those_of_sqlite3(connection: Any) -> None:
+def test_sqlite3_row_works_as_row_factory(connection: Any) -> None:
     connection.row_factory = sqlite3.Row
     query = "SELECT * FROM parent"
     for row in (one(connection, query), *connection.execute(query).fetchall()):
@@ -434,7 +438,7 @@ def test_rows_may_be_those_of_sqlite3(connection: Any) -> None:
         assert dict(row) == {"id": 1, "name": "ann"}
 
 
-def test_the_schema_holds_what_was_made(driver: Driver, connection: Any) -> None:
+def test_the_schema_shows_only_the_users_tables(driver: Driver, connection: Any) -> None:
     connection.commit()
     made = ["child", "parent"]
     for place in ("sqlite_master", "main.sqlite_schema", '"main"."sqlite_master" AS m'):
@@ -450,7 +454,7 @@ def test_the_schema_holds_what_was_made(driver: Driver, connection: Any) -> None
     assert sorted(name for (name,) in found) == made
 
 
-def test_savepoints_may_have_one_name(driver: Driver, connection: Any) -> None:
+def test_savepoints_may_share_a_name(driver: Driver, connection: Any) -> None:
     for text in ("SAVEPOINT a", "INSERT INTO parent VALUES(5, 'eve')", "SAVEPOINT A"):
         connection.execute(text)
     connection.execute("INSERT INTO parent VALUES(6, 'tom')")
@@ -462,7 +466,7 @@ def test_savepoints_may_have_one_name(driver: Driver, connection: Any) -> None:
     assert one(driver.connect(), "SELECT count(*) FROM parent") == (1,)
 
 
-def test_a_refused_commit_can_be_mended(connection: Any) -> None:
+def test_a_commit_that_violates_a_foreign_key_can_be_repaired_and_retried(connection: Any) -> None:
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("CREATE TABLE late(of REFERENCES parent DEFERRABLE INITIALLY DEFERRED)")
     connection.execute("INSERT INTO late VALUES(5)")
@@ -486,7 +490,9 @@ def test_a_script_may_have_savepoints(connection: Any) -> None:
     assert one(connection, "SELECT name FROM parent WHERE id = 5") == ("eve",)
 
 
-def test_a_refused_release_can_be_mended(driver: Driver, connection: Any) -> None:
+def test_a_release_that_violates_a_foreign_key_can_be_repaired_and_retried(
+    driver: Driver, connection: Any
+) -> None:
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("CREATE TABLE late(of REFERENCES parent DEFERRABLE INITIALLY DEFERRED)")
     connection.execute("SAVEPOINT a")
@@ -502,8 +508,8 @@ def test_a_refused_release_can_be_mended(driver: Driver, connection: Any) -> Non
         connection.execute("RELEASE a")
 
 
-# --- what threads, cursors and blobs do ----------------------------------------------------------
-def test_threads_that_share_a_connection_take_turns(driver: Driver) -> None:
+# --- threads, cursors and blobs -------------------------------------------------------------------
+def test_threads_can_share_a_connection(driver: Driver) -> None:
     if driver.kind == "asyncio":
         not_applicable("an event loop has one thread")
     connection = driver.connect(check_same_thread=False, isolation_level=None)
@@ -521,7 +527,7 @@ def test_threads_that_share_a_connection_take_turns(driver: Driver) -> None:
     assert one(connection, "SELECT count(*) FROM t") == (80,)
 
 
-def test_a_cursor_may_be_of_a_class_of_the_programs(driver: Driver, connection: Any) -> None:
+def test_factory_creates_a_cursor_subclass(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio":
         not_applicable("its cursors are its own")
     mine = type("Mine", (driver.module.Cursor,), {"mine": True})
@@ -547,14 +553,14 @@ def test_an_integer_that_does_not_fit_overflows(connection: Any) -> None:
         connection.execute("SELECT ?", (2**63,))
 
 
-def test_a_closed_connection_says_so_to_every_use(driver: Driver) -> None:
+def test_every_use_of_a_closed_connection_raises(driver: Driver) -> None:
     connection = driver.connect()
     cursor = connection.execute("SELECT 1")
     connection.close()
     uses = (connection.commit, connection.rollback, connection.cursor, cursor.fetchone)
     for use in (*uses, lambda: connection.execute("SELECT 1"), lambda: cursor.execute("SELECT 1")):
         if driver.kind == "asyncio" and use in uses[2:3]:
-            continue  # which asks nobody
+            continue  # creating an asyncio cursor does not check the connection
         with pytest.raises(sqlite3.ProgrammingError, match="Cannot operate on a closed database"):
             use()
 
@@ -575,7 +581,7 @@ def test_statements_are_traced(driver: Driver, connection: Any) -> None:
 
 
 @pytest.mark.parametrize("level", ["IMMEDIATE", "EXCLUSIVE"])
-def test_a_schema_is_kept_without_a_commit_at_every_level(driver: Driver, level: str) -> None:
+def test_ddl_persists_without_a_commit_at_every_isolation_level(driver: Driver, level: str) -> None:
     connection = driver.connect(isolation_level=level)
     connection.execute("CREATE TABLE t(a)")
     assert not connection.in_transaction
@@ -608,7 +614,7 @@ def test_a_blob_is_read_and_written_like_a_sequence(driver: Driver, connection: 
         assert blob.read() == b"abc34x6y8z"
 
 
-def test_a_dump_may_be_of_some_names_only(driver: Driver, connection: Any) -> None:
+def test_iterdump_filters_by_name(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio" or (driver.kind == "sqlite3" and sys.version_info < (3, 13)):
         not_applicable("iterdump() has no filter there")
     dumped = "\n".join(connection.iterdump(filter="par%"))
@@ -616,7 +622,7 @@ def test_a_dump_may_be_of_some_names_only(driver: Driver, connection: Any) -> No
     assert "child" not in dumped
 
 
-def test_what_needs_python_on_the_server_may_be_taken_back(driver: Driver, connection: Any) -> None:
+def test_unsupported_callbacks_can_be_cleared_but_not_set(driver: Driver, connection: Any) -> None:
     if driver.kind == "asyncio":
         not_applicable("the twin has no such methods")
     connection.set_authorizer(None)
@@ -632,7 +638,7 @@ def test_what_needs_python_on_the_server_may_be_taken_back(driver: Driver, conne
                 refused()
 
 
-def test_arguments_of_sqlite3_are_taken_by_position(driver: Driver) -> None:
+def test_positional_arguments_of_sqlite3_are_accepted(driver: Driver) -> None:
     if driver.kind != "sync":
         not_applicable("newer Pythons warn of it")
     connection = driver.module.connect(driver.place, 5, sqlite3.PARSE_COLNAMES, None)

@@ -1,4 +1,4 @@
-"""The driver's own calls, on connections that do what real ones do seldom."""
+"""The driver's gRPC transport, on connections that behave in ways that real ones rarely do."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ AGES_S = 600.0
 
 
 class ScriptedLine:
-    """A connection on which ``said`` comes, and then nothing; it takes so many writes."""
+    """A socket that returns the given chunks and then times out.
+
+    It fails after ``writes`` writes.
+    """
 
     def __init__(self, *said: bytes, writes: int = 99) -> None:
         self._said = list(said)
@@ -71,14 +74,14 @@ def ask(line: ScriptedLine, request: sql_pb2.ExecuteRequest, timeout_s: float) -
     return finish(wire.ask(EXECUTE, request, (), timeout_s))
 
 
-def test_a_request_that_the_server_has_no_room_for_ends_in_time() -> None:
+def test_a_request_blocked_by_flow_control_times_out() -> None:
     request = sql_pb2.ExecuteRequest(database="x" * 2 * frames.DEFAULT_WINDOW_BYTES)
     with pytest.raises(CallFailed) as caught:
         ask(ScriptedLine(frames.settings([])), request, 0.05)
     assert caught.value.code == "DEADLINE_EXCEEDED"
 
 
-def test_an_answer_counts_though_the_connection_breaks_behind_it() -> None:
+def test_a_response_is_used_although_the_connection_breaks_after_it() -> None:
     encoder = HeaderEncoder()
     answer = sql_pb2.ExecuteResponse(version=7)
     heads, trailers = (
@@ -100,7 +103,7 @@ def test_a_very_long_timeout_is_accepted(own: Own, timeout_s: float) -> None:
 
 
 @pytest.mark.parametrize("address", ["a..b:2379", "127.0.0.1:65537"])
-def test_a_server_that_nobody_can_be_is_passed_over(own: Own, address: str) -> None:
+def test_an_invalid_address_is_skipped(own: Own, address: str) -> None:
     driver, fake = own
     both = driver.connect(addresses=(address, fake.address))
     assert both.execute("SELECT 1").fetchone() == (1,)
@@ -108,8 +111,8 @@ def test_a_server_that_nobody_can_be_is_passed_over(own: Own, address: str) -> N
         driver.connect(addresses=(address,), timeout_s=0.1)
 
 
-# --- settings that waiting does not mend, said long before the time is over ---------------------
-def test_tls_with_a_server_that_has_none_says_so(own: Own) -> None:
+# --- wrong settings fail immediately, without retries until the timeout ---------------------------
+def test_tls_to_a_plaintext_server_fails_immediately(own: Own) -> None:
     driver, fake = own
     with pytest.raises(client.OperationalError, match="connect without tls=true"):
         driver.connect(addresses=(fake.address,), tls=True, timeout_s=AGES_S)
@@ -117,7 +120,7 @@ def test_tls_with_a_server_that_has_none_says_so(own: Own) -> None:
 
 @contextmanager
 def answering(*answers: bytes, then: str = "") -> Iterator[str]:
-    """Serve one connection after the other with these bytes, and hang up; later pass on."""
+    """Reply to successive connections with these bytes and close each; then relay to ``then``."""
 
     def serve() -> None:
         for answer in answers:
@@ -136,7 +139,7 @@ def answering(*answers: bytes, then: str = "") -> Iterator[str]:
 
 
 def relay(listener: socket.socket, address: str) -> None:
-    """Pass one connection on, until either side ends it."""
+    """Relay one connection to ``address`` until either side closes it."""
     host, _, port = address.rpartition(":")
     near, _ = listener.accept()
     with near, socket.create_connection((host, int(port))) as far:
@@ -151,7 +154,7 @@ def relay(listener: socket.socket, address: str) -> None:
 @pytest.mark.parametrize(
     "answer", [b"SSH-2.0-OpenSSH_9.2\r\n", b"HTTP/1.1 400 Bad Request\r\n\r\n"]
 )
-def test_a_port_with_another_protocol_is_said_at_once(own: Own, answer: bytes) -> None:
+def test_a_port_with_another_protocol_fails_immediately(own: Own, answer: bytes) -> None:
     driver, _ = own
     said = pytest.raises(client.OperationalError, match=r"does not speak gRPC.*port for clients")
     with answering(answer) as address, said:
@@ -159,7 +162,7 @@ def test_a_port_with_another_protocol_is_said_at_once(own: Own, answer: bytes) -
 
 
 @pytest.mark.parametrize("tls", [False, True])
-def test_the_port_for_members_is_said_at_once(own: Own, tls: bool) -> None:
+def test_the_peer_port_is_recognized_immediately(own: Own, tls: bool) -> None:
     driver, _ = own
     refusal = encode_frame(["rejected", to_wire(ClusterIdMismatch())])
     said = pytest.raises(client.OperationalError, match="port for members: name the one for cli")
@@ -167,16 +170,16 @@ def test_the_port_for_members_is_said_at_once(own: Own, tls: bool) -> None:
         driver.connect(addresses=(address,), tls=tls, timeout_s=AGES_S)
 
 
-def test_a_server_behind_what_hangs_up_until_it_has_started_is_waited_for(own: Own) -> None:
+def test_a_starting_server_behind_a_proxy_that_disconnects_is_retried(own: Own) -> None:
     driver, fake = own
-    silent = [b""] * 6  # each attempt asks for TLS, too, and as members do
+    silent = [b""] * 6  # each attempt also probes with TLS and with a peer handshake
     with answering(*silent, then=fake.address) as address:
         connection = driver.connect(addresses=(address,), timeout_s=AGES_S)
         assert connection.execute("SELECT 1").fetchone() == (1,)
         connection.close()
 
 
-def test_a_name_whose_first_address_is_silent_is_reached_at_the_next(
+def test_the_next_address_of_a_host_is_tried_if_the_first_is_silent(
     own: Own, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     driver, fake = own
@@ -192,7 +195,7 @@ def test_a_name_whose_first_address_is_silent_is_reached_at_the_next(
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     with socket.socket() as full, socket.socket() as waiting, socket.socket() as refused:
         full.bind(("127.0.0.2", port))
-        full.listen(0)  # one is taken in, and whoever comes next hears nothing
+        full.listen(0)  # the backlog holds one connection; later ones get no reply
         for one in (waiting, refused):
             one.setblocking(False)
             one.connect_ex(("127.0.0.2", port))
@@ -200,15 +203,17 @@ def test_a_name_whose_first_address_is_silent_is_reached_at_the_next(
         assert connection.execute("SELECT 1").fetchone() == (1,)
 
 
-def test_a_server_that_hangs_is_passed_over_soon(own: Own) -> None:
+def test_a_frozen_server_is_skipped_quickly(own: Own) -> None:
     driver, fake = own
-    with socket.create_server(("127.0.0.1", 0)) as hanging:  # the system takes its connections
+    with socket.create_server(("127.0.0.1", 0)) as hanging:  # the kernel still accepts
         address = "{}:{}".format(*hanging.getsockname())
         connection = driver.connect(addresses=(address, fake.address), timeout_s=5.0)
         assert connection.execute("SELECT 1").fetchone() == (1,)
 
 
-def test_a_connection_that_nobody_has_is_gone_at_once(service: FakeSql) -> None:
+def test_an_unreferenced_connection_is_freed_without_the_garbage_collector(
+    service: FakeSql,
+) -> None:
     connection = client.connect(service.url())
     connection.execute("SELECT 1").fetchall()
     gone = weakref.ref(connection)
@@ -221,7 +226,7 @@ def test_a_connection_that_nobody_has_is_gone_at_once(service: FakeSql) -> None:
 
 
 def answered(stream_id: int, message: bytes, *, status: bytes = b"0") -> bytes:
-    """Return a whole answer as it comes from a server."""
+    """Return the frames of a complete response, as a server sends them."""
     encoder = HeaderEncoder()
     heads, trailers = (
         frames.frame(frames.HEADERS, flags | frames.END_HEADERS, stream_id, encoder.encode([field]))
@@ -233,7 +238,7 @@ def answered(stream_id: int, message: bytes, *, status: bytes = b"0") -> bytes:
     return heads + frames.frame(frames.DATA, 0, stream_id, message) + trailers
 
 
-def test_answers_that_come_at_once_and_in_pieces_are_the_same() -> None:
+def test_responses_in_one_read_and_in_several_are_decoded_alike() -> None:
     answer = sql_pb2.ExecuteResponse(version=7)
     body = framed(answer.SerializeToString(), gzip=False)
     exchange = Exchange("server", secure=False)
@@ -253,13 +258,13 @@ def test_answers_that_come_at_once_and_in_pieces_are_the_same() -> None:
         exchange.check()
     assert caught.value.code.name == "NOT_FOUND"
     exchange.begin("/a", ())
-    exchange.feed(answered(13, body))  # of the call before: it is nobody's
+    exchange.feed(answered(13, body))  # a late response to the previous call is ignored
     assert not (exchange.ended or exchange.messages)
     exchange.feed(answered(15, body + body))
     assert [*exchange.messages] == [answer.SerializeToString()] * 2
 
 
-def test_a_repeated_call_is_the_one_before_with_another_message() -> None:
+def test_the_fast_path_sends_the_same_bytes_as_the_general_path() -> None:
     answer = sql_pb2.QueryResponse(version=7).SerializeToString()
     exchange, served = Exchange("server", secure=False), Exchange("server", secure=False)
     for one in (exchange, served):
@@ -285,7 +290,7 @@ def test_a_repeated_call_is_the_one_before_with_another_message() -> None:
     assert [*exchange.messages] == [answer]
 
 
-def test_a_repeated_query_whose_answers_grow_long_has_all_rows(own: Own) -> None:
+def test_a_cached_query_returns_all_rows_when_its_result_grows(own: Own) -> None:
     connection = table(own, autocommit=True)
     ask = "SELECT a FROM t WHERE a > ?"
     for rows in (0, 1, 3_000):
@@ -297,7 +302,7 @@ def test_a_repeated_query_whose_answers_grow_long_has_all_rows(own: Own) -> None
     assert connection.execute("SELECT a AS b FROM t WHERE a > ?", (2_999,)).fetchall() == [(3_000,)]
 
 
-def test_a_repeated_query_is_asked_elsewhere_when_its_server_is_gone(own: Own) -> None:
+def test_a_cached_query_fails_over_when_its_server_is_gone(own: Own) -> None:
     driver, fake = own
     driver.connect(create=True).close()
     with FakeSql() as other:
@@ -308,7 +313,7 @@ def test_a_repeated_query_is_asked_elsewhere_when_its_server_is_gone(own: Own) -
     assert both.execute("SELECT 1").fetchone() == (1,)
 
 
-def test_a_server_that_gives_no_sign_of_life_to_a_repeated_call_is_left() -> None:
+def test_a_fast_path_call_fails_if_the_server_ignores_pings() -> None:
     answer = answered(1, framed(sql_pb2.QueryResponse(version=7).SerializeToString(), gzip=False))
     line = ScriptedLine(frames.settings([]), answer)
 
@@ -325,7 +330,7 @@ def test_a_server_that_gives_no_sign_of_life_to_a_repeated_call_is_left() -> Non
 
 
 class GreenSocket(socket.socket):
-    """As gevent puts them in place: the system never waits, and the socket keeps the time."""
+    """A socket like gevent's: non-blocking in the kernel, with the timeout kept in Python."""
 
     patience_s: float | None = None
 
@@ -341,7 +346,7 @@ class GreenSocket(socket.socket):
         raise TimeoutError
 
 
-def test_a_socket_that_keeps_the_time_itself_is_told_of_it() -> None:
+def test_a_gevent_socket_gets_its_timeout_through_settimeout() -> None:
     ours, theirs = socket.socketpair()
     with theirs:
         line = BlockingLine(GreenSocket(fileno=ours.detach()))

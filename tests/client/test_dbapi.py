@@ -1,4 +1,4 @@
-"""PEP 249 for the driver and its asyncio twin, beside sqlite3 where that does the same."""
+"""PEP 249 conformance of the blocking and asyncio driver, compared with sqlite3 where it agrees."""
 
 from __future__ import annotations
 
@@ -41,26 +41,26 @@ def pour(connection: Any, *names: str) -> None:
     connection.commit()
 
 
-def test_the_module_says_what_it_is() -> None:
+def test_the_module_has_the_globals_of_pep_249() -> None:
     assert dqlite_py.apilevel == "2.0"
     assert dqlite_py.threadsafety == 2
     assert dqlite_py.paramstyle == "qmark"
 
 
 @pytest.mark.parametrize("name", TREE)
-def test_exceptions_form_the_tree_and_hang_at_connections(name: str) -> None:
+def test_exceptions_follow_pep_249_and_are_attributes_of_connection(name: str) -> None:
     kind = getattr(dqlite_py, name)
     own = () if TREE[name] is None else (TREE[name],)
     assert kind.__bases__ == (*own, getattr(sqlite3, name))
     assert getattr(client.Connection, name) is kind
 
 
-def test_every_name_of_the_driver_is_one_of_the_package_and_loads_no_grpc() -> None:
+def test_the_package_exports_every_name_of_the_driver() -> None:
     assert set(client.__all__) == dqlite_py.DRIVER
     assert all(getattr(dqlite_py, name) is getattr(client, name) for name in client.__all__)
 
 
-def test_a_cursor_describes_rows_and_only_rows(connection: Any) -> None:
+def test_description_is_set_only_for_statements_that_return_rows(connection: Any) -> None:
     cursor = connection.cursor()
     assert cursor.description is None
     cursor.execute("SELECT name, litres * 2 AS twice FROM drink")
@@ -82,7 +82,7 @@ def test_declared_types_equal_the_type_objects(driver: Driver) -> None:
     assert codes[0] != client.NUMBER
 
 
-def test_rowcount_tells_changed_rows_only(connection: Any) -> None:
+def test_rowcount_counts_only_changed_rows(connection: Any) -> None:
     cursor = connection.cursor()
     assert cursor.rowcount == -1
     cursor.executemany("INSERT INTO drink (name) VALUES (?)", [("tea",), ("ale",), ("mead",)])
@@ -107,7 +107,7 @@ def test_lastrowid_is_that_of_the_last_insert(connection: Any) -> None:
     assert cursor.lastrowid == 42
 
 
-def test_rows_are_fetched_one_by_one_in_lots_and_all(connection: Any) -> None:
+def test_fetchone_fetchmany_and_fetchall_share_a_position(connection: Any) -> None:
     pour(connection, *"abcdefg")
     cursor = connection.execute("SELECT name FROM drink ORDER BY name")
     assert cursor.fetchone() == ("a",)
@@ -120,7 +120,7 @@ def test_rows_are_fetched_one_by_one_in_lots_and_all(connection: Any) -> None:
     assert cursor.fetchmany(3) == cursor.fetchall() == []
 
 
-def test_a_cursor_iterates_over_more_rows_than_come_at_once(connection: Any) -> None:
+def test_a_cursor_iterates_over_several_chunks_of_rows(connection: Any) -> None:
     pour(connection, *map(str, range(1234)))
     rows = connection.execute("SELECT id FROM drink ORDER BY id")
     assert [row[0] for row in rows] == list(range(1, 1235))
@@ -144,7 +144,7 @@ def test_two_cursors_read_independently(connection: Any) -> None:
         ("SELECT $one, :two", {"one": 1, "two": "two"}),
     ],
 )
-def test_parameters_go_by_position_or_name(connection: Any, sql: str, parameters: Any) -> None:
+def test_parameters_bind_by_position_or_name(connection: Any, sql: str, parameters: Any) -> None:
     assert connection.execute(sql, parameters).fetchone() == (1, "two")
 
 
@@ -166,7 +166,7 @@ def test_parameters_go_by_position_or_name(connection: Any, sql: str, parameters
     ],
     ids=repr,
 )
-def test_values_come_back_as_they_went(connection: Any, value: Any) -> None:
+def test_values_survive_a_round_trip(connection: Any, value: Any) -> None:
     for found in (
         connection.execute("SELECT ?", (value,)).fetchone()[0],
         connection.execute(
@@ -203,7 +203,9 @@ def test_ticks_are_local_time() -> None:
     assert client.TimeFromTicks(ticks) == now.time()
 
 
-def test_others_see_a_transaction_when_it_is_committed(driver: Driver, connection: Any) -> None:
+def test_other_connections_see_a_transaction_only_after_its_commit(
+    driver: Driver, connection: Any
+) -> None:
     other = driver.connect()
     connection.execute("INSERT INTO drink (name) VALUES ('tea')")
     assert connection.in_transaction
@@ -289,7 +291,7 @@ def test_or_rollback_ends_the_transaction(driver: Driver, connection: Any) -> No
 
 
 @pytest.mark.parametrize("parameters", [(), (1,), (1, 2, 3)])
-def test_a_wrong_number_of_parameters_is_the_callers_mistake(
+def test_a_wrong_number_of_parameters_raises_programming_error(
     driver: Driver, connection: Any, parameters: tuple[int, ...]
 ) -> None:
     if driver.kind != "sqlite3" and parameters == ():
@@ -298,7 +300,7 @@ def test_a_wrong_number_of_parameters_is_the_callers_mistake(
         connection.execute("SELECT ?, ?", parameters)
 
 
-def test_what_are_no_parameters_is_refused_of_a_repeated_query_too(
+def test_invalid_parameters_are_refused_for_a_cached_query_too(
     driver: Driver, connection: Any
 ) -> None:
     for _ in range(3):
@@ -307,7 +309,7 @@ def test_what_are_no_parameters_is_refused_of_a_repeated_query_too(
         assert connection.execute("SELECT 1").fetchall() == [(1,)]
 
 
-def test_values_without_a_counterpart_are_refused(driver: Driver, connection: Any) -> None:
+def test_unsupported_values_are_refused(driver: Driver, connection: Any) -> None:
     with pytest.raises(driver.module.ProgrammingError):
         connection.execute("SELECT ?", (object(),))
     with pytest.raises((OverflowError, client.DataError)):
@@ -326,7 +328,7 @@ def test_values_without_a_counterpart_are_refused(driver: Driver, connection: An
     ],
     ids=["read", "commit", "rollback", "write"],
 )
-def test_a_closed_connection_refuses(
+def test_a_closed_connection_raises_programming_error(
     driver: Driver, connection: Any, use: Callable[[Any], Any]
 ) -> None:
     connection.close()
@@ -335,7 +337,7 @@ def test_a_closed_connection_refuses(
         use(connection)
 
 
-def test_a_closed_cursor_refuses(driver: Driver, connection: Any) -> None:
+def test_a_closed_cursor_raises_programming_error(driver: Driver, connection: Any) -> None:
     cursor = connection.execute("SELECT 1")
     cursor.close()
     for use in (cursor.fetchone, cursor.fetchall, lambda: cursor.execute("SELECT 1")):
@@ -343,7 +345,7 @@ def test_a_closed_cursor_refuses(driver: Driver, connection: Any) -> None:
             use()
 
 
-def test_a_script_runs_whole(connection: Any) -> None:
+def test_a_script_with_triggers_and_transactions_runs_completely(connection: Any) -> None:
     connection.executescript(
         """
         -- a trigger has semicolons of its own
@@ -366,7 +368,7 @@ def test_returning_gives_rows_of_what_was_written(connection: Any) -> None:
     assert cursor.fetchall() == [(1, "a"), (2, "b")]
 
 
-def test_blobs_are_read_and_written_in_pieces(driver: Driver, connection: Any) -> None:
+def test_blobs_are_read_and_written_incrementally(driver: Driver, connection: Any) -> None:
     connection.execute("CREATE TABLE picture (id INTEGER PRIMARY KEY, pixels BLOB)")
     connection.execute("INSERT INTO picture VALUES (7, zeroblob(3000000))")
     for column, rowid, text in (
@@ -391,7 +393,7 @@ def test_blobs_are_read_and_written_in_pieces(driver: Driver, connection: Any) -
     connection.commit()
 
 
-def test_rows_are_made_as_the_factory_says(connection: Any) -> None:
+def test_row_factory_creates_the_rows(connection: Any) -> None:
     connection.row_factory = lambda cursor, row: {
         column[0]: value for column, value in zip(cursor.description, row, strict=True)
     }
@@ -399,14 +401,14 @@ def test_rows_are_made_as_the_factory_says(connection: Any) -> None:
     assert connection.execute("SELECT 1 AS one").fetchall() == [{"one": 1}]
 
 
-def test_a_row_may_be_made_into_none(connection: Any) -> None:
+def test_row_factory_may_return_none(connection: Any) -> None:
     connection.row_factory = lambda _cursor, row: row[0]
     cursor = connection.execute("SELECT 1 UNION ALL SELECT NULL UNION ALL SELECT 2")
     assert next(cursor) == 1
     assert list(cursor) == [None, 2]
 
 
-def test_values_of_a_row_have_names(driver: Driver, connection: Any) -> None:
+def test_row_values_are_accessible_by_name(driver: Driver, connection: Any) -> None:
     connection.row_factory = driver.module.Row
     row = connection.execute("SELECT 1 AS one, 'b' AS two").fetchone()
     assert (row["one"], row["TWO"], row[1], row[-2:], len(row)) == (1, "b", "b", (1, "b"), 2)

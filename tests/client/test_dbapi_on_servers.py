@@ -1,4 +1,4 @@
-"""``test_dbapi`` once more, on three real servers."""
+"""The tests of ``test_dbapi`` and a few more, on three real servers."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ ENDLESS = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELEC
 
 @pytest.fixture(scope="module")
 def servers() -> Iterator[str]:
-    """The servers' part of a URL."""
+    """The host list for the URL of a new cluster."""
     with Cluster() as cluster:
         yield ",".join(cluster.start().endpoints)
 
 
 @pytest.fixture(params=["sync", "asyncio"])
 def driver(request: pytest.FixtureRequest, servers: str) -> Iterator[Driver]:
-    """A driver whose database is its test's own."""
+    """A driver with a database that only this test uses."""
     opened = Driver(request.param, f"dqlite://{servers}/test{next(NUMBERS)}?create=true")
     yield opened
     opened.close()
@@ -60,7 +60,7 @@ def test_a_transaction_reads_a_table_of_many_megabytes(driver: Driver) -> None:
     assert connection.execute("SELECT count(*) FROM heap").fetchone() == (0,)
 
 
-def test_rows_come_while_their_query_still_runs(driver: Driver) -> None:
+def test_rows_arrive_while_the_query_is_still_running(driver: Driver) -> None:
     connection = driver.connect()
     rows = connection.execute(ENDLESS)
     assert rows.fetchone() == (1,)
@@ -70,7 +70,7 @@ def test_rows_come_while_their_query_still_runs(driver: Driver) -> None:
     connection.close()
 
 
-def test_a_database_goes_in_that_is_too_large_for_a_transaction(
+def test_restore_loads_a_large_database_from_a_connection_or_a_file(
     driver: Driver, tmp_path: Path
 ) -> None:
     if driver.kind == "asyncio":
@@ -98,7 +98,9 @@ def test_a_database_goes_in_that_is_too_large_for_a_transaction(
     assert copy.execute("SELECT name FROM sqlite_master").fetchall() == [("other",)]
 
 
-def test_a_serializable_transaction_rests_on_the_tables_that_it_has_read(driver: Driver) -> None:
+def test_a_serializable_transaction_conflicts_only_on_tables_that_it_has_read(
+    driver: Driver,
+) -> None:
     connection = driver.connect(isolation_level="SERIALIZABLE")
     other = driver.connect(autocommit=True)
     for table in ("seen", "unseen", "written"):

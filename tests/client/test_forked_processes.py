@@ -1,6 +1,7 @@
-"""Programs that open connections first and fork then, as servers of the web do with --preload.
+"""Programs that open connections and then fork, as web servers do with --preload.
 
-Each runs in a process of its own, because pytest's has threads that a fork would warn of.
+Each program runs in a process of its own, because pytest's process has threads, which make a fork
+warn.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``Connection.interrupt`` of sqlite3, of the driver on real servers, and of a member inside."""
+"""``Connection.interrupt`` in sqlite3, in the driver on real servers, and on an embedded member."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Connect = Callable[..., Any]
 
 @pytest.fixture(scope="module")
 def servers() -> Iterator[str]:
-    """The servers' part of a URL; the first one is not the leader."""
+    """The host list for a URL, starting with a follower."""
     with Cluster(size=2) as cluster:
         leader = cluster.start().wait_leader().address.client
         others = [one for one in cluster.endpoints if one != leader]
@@ -59,7 +59,7 @@ def connect(request: pytest.FixtureRequest, tmp_path: Path) -> Connect:
 
 
 def interrupted(connection: Any, run: Callable[[], Any]) -> None:
-    """Interrupt what ``run`` does until that has ended, for it may not have begun yet."""
+    """Interrupt ``run`` repeatedly until it ends, because it may not have started yet."""
     with ThreadPoolExecutor(1) as thread:
         running = thread.submit(run)
 
@@ -84,13 +84,13 @@ def rows(connection: Any) -> list[Any]:
     return connection.execute("SELECT a FROM t").fetchall()  # type: ignore[no-any-return]
 
 
-def test_a_query_is_interrupted_and_the_connection_goes_on(connection: Any) -> None:
+def test_a_connection_stays_usable_after_an_interrupted_query(connection: Any) -> None:
     connection.interrupt()  # nothing runs
     interrupted(connection, lambda: connection.execute(COUNTED).fetchone())
     assert rows(connection) == []
 
 
-def test_rows_that_are_taken_are_interrupted(connection: Any) -> None:
+def test_fetching_rows_is_interrupted(connection: Any) -> None:
     cursor = connection.execute(f"{ENDLESS} SELECT x FROM r")
     assert cursor.fetchone() == (1,)
     interrupted(connection, lambda: max(cursor))
@@ -108,7 +108,7 @@ def test_a_transaction_survives_the_interruption_of_a_query(connection: Any) -> 
 
 def test_a_transaction_is_undone_by_the_interruption_of_a_write(connection: Any) -> None:
     connection.execute("INSERT INTO t VALUES (1)")
-    for _ in range(5):  # while SQLite compiles the statement an interruption undoes nothing
+    for _ in range(5):  # an interrupt during compilation rolls nothing back
         interrupted(
             connection, lambda: connection.execute(f"{ENDLESS} INSERT INTO t SELECT x + 9 FROM r")
         )
@@ -120,7 +120,7 @@ def test_a_transaction_is_undone_by_the_interruption_of_a_write(connection: Any)
     assert rows(connection) == [(2,)]
 
 
-def test_a_write_by_itself_has_no_effect_when_it_is_interrupted(connect: Connect) -> None:
+def test_an_interrupted_autocommit_write_has_no_effect(connect: Connect) -> None:
     with closing(connect(isolation_level=None)) as connection:
         connection.execute("CREATE TABLE t (a INTEGER PRIMARY KEY)")
         interrupted(

@@ -1,4 +1,4 @@
-"""One application on sqlite3, on the double, and on a cluster whose leaders are killed."""
+"""One order system, run on sqlite3, on the fake service, and on a cluster with failovers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CLERKS = 4
 
 
 def expected(directory: Path, seed: int, steps: int) -> tuple[list[bool], dict[str, Any]]:
-    """Return what comes of it on plain sqlite3."""
+    """Return the accepted steps and the final report of the order system on plain sqlite3."""
     connection = sqlite3.connect(directory / "plain.sqlite")
     shop = Shop(connection, sqlite3)
     shop.open()
@@ -34,7 +34,9 @@ def expected(directory: Path, seed: int, steps: int) -> tuple[list[bool], dict[s
 
 
 @pytest.mark.parametrize("seed", [1])
-def test_the_double_does_as_sqlite3(service: FakeSql, tmp_path: Path, seed: int) -> None:
+def test_the_fake_service_gives_the_results_of_sqlite3(
+    service: FakeSql, tmp_path: Path, seed: int
+) -> None:
     connection = client.connect(service.url(f"shop{len(service.calls)}"))
     shop = Shop(connection, client)
     shop.open()
@@ -46,13 +48,13 @@ def test_the_double_does_as_sqlite3(service: FakeSql, tmp_path: Path, seed: int)
     assert run(shop, seed, steps=120) == allowed
     assert shop.report() == report
     assert not service.faults
-    assert shop.repeated == 0  # the driver does it by itself
+    assert shop.repeated == 0  # the driver retries transparently
     connection.close()
 
 
 @contextmanager
 def leaders_killed(cluster: Cluster) -> Iterator[list[str]]:
-    """Kill the leader every few seconds, and start it again; gives the names of the killed."""
+    """Kill and restart the leader every few seconds. Yield the list of killed members' names."""
     killed: list[str] = []
     over = threading.Event()
 
@@ -75,7 +77,9 @@ def leaders_killed(cluster: Cluster) -> Iterator[list[str]]:
 @pytest.mark.process
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [2])
-def test_a_cluster_whose_leaders_are_killed_does_as_sqlite3(tmp_path: Path, seed: int) -> None:
+def test_a_cluster_whose_leaders_are_killed_gives_the_results_of_sqlite3(
+    tmp_path: Path, seed: int
+) -> None:
     allowed, report = expected(tmp_path, seed, steps=1500)
     with Cluster() as cluster:
         cluster.start()
@@ -92,7 +96,7 @@ def test_a_cluster_whose_leaders_are_killed_does_as_sqlite3(tmp_path: Path, seed
 
 @pytest.mark.process
 @pytest.mark.long
-def test_clerks_at_once_lose_and_double_no_order_while_leaders_are_killed() -> None:
+def test_concurrent_clerks_neither_lose_nor_duplicate_orders_while_leaders_are_killed() -> None:
     with Cluster() as cluster:
         cluster.start()
         url = f"dqlite://{','.join(cluster.endpoints)}/shop?create=true&isolation_level=IMMEDIATE"
@@ -128,7 +132,7 @@ def test_clerks_at_once_lose_and_double_no_order_while_leaders_are_killed() -> N
 @pytest.mark.process
 @pytest.mark.long
 def test_single_writes_happen_once_while_leaders_are_killed() -> None:
-    """Nothing in the table would refuse a second row."""
+    """The table has no constraint that would refuse a duplicate row."""
     with Cluster() as cluster:
         cluster.start()
         url = f"dqlite://{','.join(cluster.endpoints)}/notes?create=true"
@@ -136,7 +140,7 @@ def test_single_writes_happen_once_while_leaders_are_killed() -> None:
         first.execute("CREATE TABLE note(text)")
 
         def write(clerk: int) -> tuple[set[str], set[str]]:
-            """Return what was written for certain, and for certain not."""
+            """Return the texts that were certainly written, and those that certainly were not."""
             connection = client.connect(url)
             written, lost = set(), set()
             for number in range(400):

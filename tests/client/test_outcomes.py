@@ -1,4 +1,4 @@
-"""What the driver tries again, and what it says when something may have happened."""
+"""The driver's retries and replays, and the errors that it raises when an outcome is uncertain."""
 
 from __future__ import annotations
 
@@ -33,21 +33,21 @@ def count(connection: Any) -> int:
     return connection.execute("SELECT count(*) FROM t").fetchone()[0]  # type: ignore[no-any-return]
 
 
-def test_a_read_is_asked_again(own: Own) -> None:
+def test_a_read_is_retried(own: Own) -> None:
     connection, fake = table(own), own[1]
     fake.fail_next("Read")
     fake.fail_next("Read", detail="etcdserver: request timed out")
     assert count(connection) == 0
 
 
-def test_a_server_without_short_answers_is_asked_for_a_stream(own: Own) -> None:
+def test_a_server_without_the_read_call_gets_a_streaming_query(own: Own) -> None:
     connection, fake = table(own), own[1]
     fake.fail_next("Read", code=grpc.StatusCode.UNIMPLEMENTED, detail="unknown method Read")
     assert [count(connection), count(connection)] == [0, 0]
     assert fake.calls[-3:] == ["Read", "Query", "Query"]
 
 
-def test_rows_that_break_off_are_an_error(own: Own) -> None:
+def test_a_broken_result_stream_is_an_error(own: Own) -> None:
     connection, fake = table(own), own[1]
     connection.executemany("INSERT INTO t VALUES (?)", [(number,) for number in range(200)])
     connection.commit()
@@ -57,7 +57,7 @@ def test_rows_that_break_off_are_an_error(own: Own) -> None:
 
 
 @pytest.mark.parametrize("done", [True, False])
-def test_a_write_is_repeated_under_its_key_and_happens_once(own: Own, done: bool) -> None:
+def test_a_write_is_retried_under_its_key_and_happens_once(own: Own, done: bool) -> None:
     connection, fake = table(own, autocommit=True), own[1]
     fake.fail_next("Execute", done=done)
     cursor = connection.execute("INSERT INTO t DEFAULT VALUES")
@@ -65,17 +65,17 @@ def test_a_write_is_repeated_under_its_key_and_happens_once(own: Own, done: bool
     assert count(connection) == 1
 
 
-def test_a_refusal_after_a_lost_attempt_leaves_the_outcome_open(own: Own) -> None:
+def test_an_error_after_a_lost_attempt_has_an_unknown_outcome(own: Own) -> None:
     connection, fake = table(own, autocommit=True), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     with pytest.raises(client.IntegrityError):
         connection.execute("INSERT INTO t VALUES (1)")
-    fake.fail_next("Execute")  # and whoever lets go of 1 meanwhile lets that attempt succeed
+    fake.fail_next("Execute")  # that attempt could still succeed if row 1 were deleted
     with pytest.raises(client.OutcomeUnknown, match=r"earlier attempt.*UNIQUE constraint"):
         connection.execute("INSERT INTO t VALUES (1)")
 
 
-def test_a_write_that_nobody_answers_has_an_unknown_outcome(own: Own) -> None:
+def test_a_write_without_a_response_has_an_unknown_outcome(own: Own) -> None:
     connection, fake = table(own, autocommit=True, timeout_s=0.1), own[1]
     for _ in range(20):
         fake.fail_next("Execute", done=True)
@@ -103,7 +103,7 @@ def test_a_refused_write_has_a_known_outcome(own: Own) -> None:
     assert type(caught.value) is client.OperationalError
 
 
-def test_servers_that_are_down_are_passed_over(own: Own) -> None:
+def test_servers_that_are_down_are_skipped(own: Own) -> None:
     _, fake = own
     down = f"127.0.0.1:{next(free_ports())}"
     url = f"dqlite://{down},{fake.address}/app"
@@ -112,18 +112,18 @@ def test_servers_that_are_down_are_passed_over(own: Own) -> None:
     driver.close()
 
 
-def test_no_server_at_all_is_said_in_time() -> None:
+def test_connecting_fails_in_time_if_no_server_is_up() -> None:
     with pytest.raises(client.OperationalError, match=r"failed to connect to .*: start the server"):
         client.connect(f"dqlite://127.0.0.1:{next(free_ports())}/app", timeout_s=0.2)
 
 
-def test_an_absent_database_is_said_when_connecting(own: Own) -> None:
+def test_connecting_to_a_missing_database_fails(own: Own) -> None:
     with pytest.raises(client.OperationalError, match=r"'nowhere'.*create=true"):
         own[0].connect(database="nowhere", create=False)
 
 
 def lose(fake: FakeSql, method: str) -> None:
-    """Let a transaction be lost as often as the driver runs it anew."""
+    """Make ``method`` fail more often than the driver replays a transaction."""
     for _ in range(30):
         fake.fail_next(method)
 
@@ -142,7 +142,7 @@ def test_a_lost_transaction_must_be_rolled_back_before_anything_else(own: Own) -
     assert count(connection) == 0
 
 
-def test_a_lost_transaction_can_not_be_committed(own: Own) -> None:
+def test_a_lost_transaction_cannot_be_committed(own: Own) -> None:
     connection, fake = table(own), own[1]
     connection.execute("INSERT INTO t VALUES (0)")
     lose(fake, "Transact.execute")
@@ -154,7 +154,7 @@ def test_a_lost_transaction_can_not_be_committed(own: Own) -> None:
     assert count(connection) == 0
 
 
-def test_a_commit_whose_answer_is_lost_is_looked_up(own: Own) -> None:
+def test_a_commit_whose_response_is_lost_is_looked_up(own: Own) -> None:
     connection, fake = table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     fake.fail_next("Transact.commit", done=True)
@@ -162,32 +162,32 @@ def test_a_commit_whose_answer_is_lost_is_looked_up(own: Own) -> None:
     assert count(connection) == 1
 
 
-def test_a_transaction_of_one_write_is_repeated(own: Own) -> None:
+def test_a_transaction_of_one_write_is_replayed(own: Own) -> None:
     connection, fake = table(own), own[1]
     connection.execute("INSERT INTO t VALUES (7)")
     connection.commit()
     for method in ("Transact.execute", "Transact.commit"):
         fake.fail_next(method)
-        # As it was when this was said first, the last rowid is part of what it says.
+        # The replay must use the last rowid from before the first attempt.
         connection.execute("INSERT INTO t VALUES (last_insert_rowid() + 1)")
         connection.commit()
     assert connection.execute("SELECT a FROM t").fetchall() == [(7,), (8,), (9,)]
     assert connection.total_changes == 3
 
 
-def test_a_write_is_not_repeated_if_it_comes_to_something_else(own: Own) -> None:
+def test_a_replay_fails_if_a_write_has_a_different_result(own: Own) -> None:
     connection, fake = table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     connection.commit()
     fake.transaction_max_s = 0.05
     connection.execute("UPDATE t SET a = 2 WHERE a = 1")
-    own[0].connect(autocommit=True).execute("UPDATE t SET a = 9")  # waits for the first
+    own[0].connect(autocommit=True).execute("UPDATE t SET a = 9")  # waits for the first connection
     with pytest.raises(client.TransactionLost):
         connection.commit()
     assert connection.execute("SELECT a FROM t").fetchall() == [(9,)]
 
 
-def test_a_serializable_write_is_repeated_only_if_nobody_else_has_written(own: Own) -> None:
+def test_a_serializable_write_is_replayed_only_without_other_writes(own: Own) -> None:
     connection, fake = table(own, isolation_level="SERIALIZABLE"), own[1]
     assert count(connection) == 0
     connection.execute("INSERT INTO t VALUES (1)")
@@ -202,7 +202,7 @@ def test_a_serializable_write_is_repeated_only_if_nobody_else_has_written(own: O
     assert count(connection) == 2
 
 
-def test_a_commit_that_did_not_happen_is_said_to_be_lost(own: Own) -> None:
+def test_a_commit_that_did_not_happen_raises_transaction_lost(own: Own) -> None:
     connection, fake = table(own), own[1]
     connection.execute("INSERT INTO t VALUES (0)")
     lose(fake, "Transact.commit")
@@ -212,7 +212,7 @@ def test_a_commit_that_did_not_happen_is_said_to_be_lost(own: Own) -> None:
     assert count(connection) == 0
 
 
-def test_a_transaction_goes_on_when_its_leader_is_lost(own: Own) -> None:
+def test_a_transaction_continues_when_its_leader_is_lost(own: Own) -> None:
     connection, fake = table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     assert connection.execute("INSERT INTO t(a) SELECT 2 RETURNING a").fetchall() == [(2,)]
@@ -229,7 +229,7 @@ def test_a_transaction_goes_on_when_its_leader_is_lost(own: Own) -> None:
     assert connection.execute("SELECT a FROM t").fetchall() == [(1,), (2,), (3,)]
 
 
-def test_a_transaction_goes_on_under_a_leader_of_another_version(
+def test_a_transaction_continues_under_a_leader_of_another_version(
     own: Own, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connection, fake = table(own), own[1]
@@ -243,20 +243,20 @@ def test_a_transaction_goes_on_under_a_leader_of_another_version(
 
 
 @pytest.mark.parametrize("seen", ["SELECT max(a) FROM t", "INSERT INTO t VALUES (5)"])
-def test_a_transaction_does_not_go_on_if_it_would_see_something_else(own: Own, seen: str) -> None:
+def test_a_replay_fails_if_a_statement_sees_different_data(own: Own, seen: str) -> None:
     connection, fake = table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     connection.execute(seen)
     fake.transaction_max_s = 0.05
     other = own[0].connect(autocommit=True)
-    other.execute("INSERT INTO t VALUES (5)")  # waits for the first
+    other.execute("INSERT INTO t VALUES (5)")  # waits for the first connection
     with pytest.raises(client.TransactionLost, match="something else"):
         connection.execute("INSERT INTO t VALUES (3)")
     connection.rollback()
     assert connection.execute("SELECT a FROM t").fetchall() == [(5,)]
 
 
-def test_a_transaction_too_large_to_be_kept_is_lost(
+def test_a_transaction_too_large_to_replay_is_lost(
     own: Own, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transaction, "KEPT_MAX_BYTES", 300)
@@ -273,7 +273,7 @@ def test_a_transaction_too_large_to_be_kept_is_lost(
     assert connection.execute("SELECT count(*) FROM text").fetchone() == (1,)
 
 
-def test_a_commit_that_nobody_can_tell_of_is_unknown(own: Own) -> None:
+def test_a_commit_that_cannot_be_looked_up_has_an_unknown_outcome(own: Own) -> None:
     connection, fake = table(own, timeout_s=0.1), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     fake.fail_next("Transact.commit", done=True)
@@ -283,17 +283,18 @@ def test_a_commit_that_nobody_can_tell_of_is_unknown(own: Own) -> None:
         connection.commit()
 
 
-def test_a_transaction_that_others_waited_for_too_long_follows_them(own: Own) -> None:
+def test_an_idle_transaction_that_timed_out_is_replayed_after_the_waiting_writer(own: Own) -> None:
     connection, fake = table(own), own[1]
     fake.transaction_max_s = 0.05
     connection.execute("INSERT INTO t VALUES (0)")
     connection.execute("INSERT INTO t VALUES (1)")
-    own[0].connect(autocommit=True).execute("INSERT INTO t VALUES (2)")  # waits for the first
+    # Waits for the first connection.
+    own[0].connect(autocommit=True).execute("INSERT INTO t VALUES (2)")
     connection.commit()
     assert connection.execute("SELECT a FROM t").fetchall() == [(0,), (1,), (2,)]
 
 
-def test_what_was_read_before_a_write_does_not_bind_it_as_in_sqlite3(own: Own) -> None:
+def test_reads_before_a_deferred_write_cause_no_conflict(own: Own) -> None:
     connection = table(own)
     assert count(connection) == 0
     own[0].connect(autocommit=True).execute("INSERT INTO t VALUES (1)")
@@ -302,7 +303,7 @@ def test_what_was_read_before_a_write_does_not_bind_it_as_in_sqlite3(own: Own) -
     assert count(connection) == 2
 
 
-def test_what_a_serializable_transaction_has_read_must_hold_when_it_writes(own: Own) -> None:
+def test_a_serializable_write_fails_if_its_reads_are_stale(own: Own) -> None:
     connection = table(own, isolation_level="SERIALIZABLE")
     other = own[0].connect(autocommit=True)
     found = count(connection)
@@ -316,7 +317,7 @@ def test_what_a_serializable_transaction_has_read_must_hold_when_it_writes(own: 
     assert count(connection) == 2
 
 
-def test_a_read_that_may_be_stale_binds_no_write(own: Own) -> None:
+def test_a_local_read_causes_no_conflict(own: Own) -> None:
     connection = table(own, isolation_level="SERIALIZABLE")
     connection.execute("SELECT * FROM t", consistency="local").fetchall()
     own[0].connect(autocommit=True).execute("INSERT INTO t VALUES (1)")
@@ -335,7 +336,7 @@ def test_immediate_transactions_hold_the_database_from_their_first_read(own: Own
     connection.rollback()
 
 
-def test_a_read_has_the_consistency_asked_for(own: Own) -> None:
+def test_a_read_has_the_requested_consistency(own: Own) -> None:
     connection, fake = table(own, consistency="bounded(1.5)"), own[1]
     for wanted in (None, "linearizable", "local"):
         connection.execute("SELECT 1", consistency=wanted)
@@ -345,7 +346,7 @@ def test_a_read_has_the_consistency_asked_for(own: Own) -> None:
         connection.execute("SELECT 1", consistency="eventual")
 
 
-def test_many_runs_are_one_request_until_they_are_large(own: Own) -> None:
+def test_executemany_is_one_request_unless_it_is_large(own: Own) -> None:
     connection, fake = table(own, autocommit=True), own[1]
     before = len(fake.calls)
     connection.executemany("INSERT INTO t VALUES (?)", [(number,) for number in range(5000)])
@@ -360,7 +361,7 @@ def test_many_runs_are_one_request_until_they_are_large(own: Own) -> None:
 
 
 @pytest.mark.parametrize("run", [(), (None,), (1,)])
-def test_many_small_runs_make_no_larger_requests(
+def test_many_small_parameter_sets_respect_the_request_limit(
     monkeypatch: pytest.MonkeyPatch, run: tuple[Any, ...]
 ) -> None:
     monkeypatch.setattr(session, "REQUEST_MAX_BYTES", 10_000)
@@ -385,7 +386,7 @@ def test_users_log_in_and_again_when_their_token_has_expired() -> None:
         connection = client.connect(f"dqlite://ann:p%40ss%2Fword@{host}/{path}")
         connection.execute("CREATE TABLE t (a)")
         fake.tokens.clear()
-        connection.commit()  # what began under the old token goes on
+        connection.commit()  # a transaction that began under the old token continues
         fake.tokens.clear()
         assert count(connection) == 0
         connection.close()
@@ -395,7 +396,7 @@ def test_users_log_in_and_again_when_their_token_has_expired() -> None:
             client.connect(fake.url())
 
 
-def test_a_database_that_others_hold_is_locked(own: Own) -> None:
+def test_a_timeout_waiting_for_the_write_lock_is_database_is_locked(own: Own) -> None:
     connection, fake = table(own, timeout_s=0.1), own[1]
     for _ in range(20):
         fake.fail_next("Transact", detail="etcdserver: request timed out")
@@ -411,7 +412,7 @@ def test_a_login_is_not_needed_where_there_are_no_users(own: Own) -> None:
     assert connection.execute("SELECT 1").fetchone() == (1,)
 
 
-def test_denied_is_not_tried_again(own: Own) -> None:
+def test_permission_denied_is_not_retried(own: Own) -> None:
     connection, fake = table(own), own[1]
     fake.fail_next("Read", code=grpc.StatusCode.PERMISSION_DENIED, detail="permission denied")
     before = len(fake.calls)
@@ -420,7 +421,7 @@ def test_denied_is_not_tried_again(own: Own) -> None:
     assert len(fake.calls) == before + 1
 
 
-def test_tasks_that_share_a_connection_take_turns(service: FakeSql) -> None:
+def test_tasks_can_share_a_connection(service: FakeSql) -> None:
     async def ask() -> list[int]:
         async with client.aconnect(service.url(f"turns{len(service.calls)}")) as connection:
             await connection.execute("CREATE TABLE t (a)")  # the transaction stays open
@@ -435,7 +436,7 @@ def test_tasks_that_share_a_connection_take_turns(service: FakeSql) -> None:
     assert asyncio.run(ask()) == [number * 2 for number in range(50)]
 
 
-def test_a_task_that_is_cancelled_leaves_a_connection_that_says_what_is_lost(
+def test_a_connection_reports_what_a_cancelled_task_has_lost(
     service: FakeSql,
 ) -> None:
     async def interrupted(work: Coroutine[Any, Any, Any]) -> None:
@@ -447,7 +448,7 @@ def test_a_task_that_is_cancelled_leaves_a_connection_that_says_what_is_lost(
 
     async def scene() -> None:
         async with client.aconnect(service.url("cancelled")) as connection:
-            # More than a connection takes ahead of who reads.
+            # More rows than the flow control window holds.
             rows = await connection.execute(MANY_ROWS.replace("500", "400000"))
             await interrupted(rows.fetchall())
             with pytest.raises(client.OperationalError, match="broke off"):
@@ -462,16 +463,18 @@ def test_a_task_that_is_cancelled_leaves_a_connection_that_says_what_is_lost(
     asyncio.run(scene())
 
 
-def test_who_waits_for_a_connection_that_is_closed_is_told_so(service: FakeSql) -> None:
+def test_closing_a_connection_fails_its_waiting_write_with_an_unknown_outcome(
+    service: FakeSql,
+) -> None:
     async def scene() -> None:
         url = service.url("closed")
         async with client.aconnect(url) as other:
             await other.execute("CREATE TABLE t (a)")
-            await other.execute("INSERT INTO t VALUES (0)")  # nobody else can write
+            await other.execute("INSERT INTO t VALUES (0)")  # takes the write lock
             connection = await client.aconnect(url, autocommit=True)
             calls = len(service.calls)
             write = asyncio.ensure_future(connection.execute("INSERT INTO t VALUES (1)"))
-            while len(service.calls) == calls:  # until the server has it
+            while len(service.calls) == calls:  # until the server has received the write
                 await asyncio.sleep(0.001)
             await connection.close()
             with pytest.raises(client.OutcomeUnknown):
@@ -499,7 +502,7 @@ def test_a_blob_shares_its_connection_with_other_tasks(service: FakeSql) -> None
     asyncio.run(scene())
 
 
-def test_a_large_piece_of_a_blob_is_written_wholly_or_not(own: Own) -> None:
+def test_a_large_blob_write_is_one_transaction(own: Own) -> None:
     connection, fake = table(own, autocommit=True), own[1]
     connection.execute("CREATE TABLE b (a)")
     connection.execute("INSERT INTO b VALUES (zeroblob(3000000))")
@@ -511,7 +514,7 @@ def test_a_large_piece_of_a_blob_is_written_wholly_or_not(own: Own) -> None:
     assert blob.read() == b"x" * 3_000_000
 
 
-def test_a_callback_can_not_use_the_connection_that_waits(service: FakeSql) -> None:
+def test_a_callback_cannot_reenter_its_connection(service: FakeSql) -> None:
     connection = client.connect(service.url(f"callback{len(service.calls)}"))
     connection.set_trace_callback(lambda _: connection.commit())
     with pytest.raises(client.ProgrammingError, match="use another"):
@@ -521,7 +524,7 @@ def test_a_callback_can_not_use_the_connection_that_waits(service: FakeSql) -> N
     connection.close()
 
 
-def test_a_refused_commit_that_can_not_be_mended_asks_for_a_rollback(
+def test_a_failed_commit_that_cannot_be_replayed_requires_a_rollback(
     own: Own, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transaction, "KEPT_MAX", 0)
@@ -536,7 +539,7 @@ def test_a_refused_commit_that_can_not_be_mended_asks_for_a_rollback(
     assert count(connection) == 0
 
 
-def test_a_missing_table_is_something_that_was_read(own: Own) -> None:
+def test_a_query_on_a_missing_table_counts_as_a_read(own: Own) -> None:
     connection = table(own, isolation_level="SERIALIZABLE")
     with pytest.raises(client.OperationalError, match="no such table"):
         connection.execute("SELECT * FROM absent")

@@ -1,4 +1,4 @@
-"""Random statements on tables with triggers and foreign keys, answered as by sqlite3."""
+"""Random statements on tables with triggers and foreign keys give the same results as sqlite3."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def program(random: Random) -> list[tuple[str, list[tuple[int]]]]:
 
 
 def play(connection: Any, steps: list[tuple[str, list[tuple[int]]]]) -> list[Any]:
-    """Return what a program sees of each statement."""
+    """Run a program, and return the result or error that it sees for each statement."""
     connection.executescript(TABLES)
     seen: list[Any] = []
     for text, many in steps:
@@ -104,11 +104,11 @@ def play(connection: Any, steps: list[tuple[str, list[tuple[int]]]]) -> list[Any
 
 @pytest.mark.parametrize("isolation_level", ["DEFERRED", None])
 @pytest.mark.parametrize("seed", range(12))
-def test_a_program_can_not_tell_it_from_sqlite3(
+def test_a_random_program_gets_the_results_of_sqlite3(
     service: FakeSql, seed: int, isolation_level: str | None
 ) -> None:
     steps = program(Random(seed))
-    if isolation_level is None:  # all of many runs or none: see docs/sql.md
+    if isolation_level is None:  # executemany is atomic here, unlike in sqlite3: see docs/sql.md
         steps = [(text, many) for text, many in steps if not many]
     own = sqlite3.connect(":memory:", isolation_level=isolation_level)  # type: ignore[arg-type]
     other = client.connect(service.url(f"random{seed}"), isolation_level=isolation_level)

@@ -124,7 +124,7 @@ def observed(connection: Any, setup: str, script: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2, 3))])
-def test_a_script_that_fails_leaves_what_it_leaves_in_sqlite3(connection: Any, seed: int) -> None:
+def test_a_failing_script_leaves_the_same_state_as_in_sqlite3(connection: Any, seed: int) -> None:
     rng = random.Random(seed)
     with closing(sqlite3.connect(":memory:")) as reference:
         for _ in range(100 if seed else 20):

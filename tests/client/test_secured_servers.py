@@ -1,4 +1,4 @@
-"""The driver and the shell with a server that asks for certificates and passwords."""
+"""The driver and the shell against a server that requires certificates and passwords."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def connected(url: str, **settings: Any) -> None:
         pass
 
 
-def test_certificates_and_passwords_are_shown_and_permissions_hold(
+def test_certificates_and_passwords_are_presented_and_permissions_apply(
     tmp_path: Path, capsys: Any
 ) -> None:
     ca = Authority(tmp_path / "pki")
@@ -37,7 +37,7 @@ def test_certificates_and_passwords_are_shown_and_permissions_hold(
         connection.close()
         stranger = str(Authority(tmp_path / "other").path)
         peer_port = f"dqlite://127.0.0.1:{cluster.members[0].address.peer_port}/app"
-        at_once_s = 600.0  # which no test lasts
+        at_once_s = 600.0  # longer than the test may take, so each error must come without retries
         for place, given, patience_s, remedy in (
             (url, {}, at_once_s, "tls=true or cafile=FILE"),
             (url, {**settings, "cafile": stranger}, at_once_s, "cafile=FILE names the authority"),

@@ -1,4 +1,4 @@
-"""Whoever is interrupted while the driver refuses a transaction must not lose the refusal."""
+"""A serialization conflict stays in force even if the driver is interrupted while reporting it."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from dqlite_py.client.session import Transaction
 from tests.kit.fake_sql import FakeSql
 
 
-def test_what_was_read_holds_though_the_refusal_was_interrupted(
+def test_a_conflict_is_raised_again_after_its_rollback_was_interrupted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Else the next write rests on what others have changed since."""
+    """Otherwise the next write would be based on data that another client has changed."""
 
     async def interrupted(transaction: Transaction) -> None:
         transaction.end()

@@ -10,7 +10,7 @@ from dqlite_py.client import InterfaceError, connect
 from dqlite_py.client.settings import Consistency, Settings, to_addresses
 
 
-def test_a_url_says_everything() -> None:
+def test_all_settings_can_be_given_in_a_url() -> None:
     url = (
         "dqlite://ann:p%40ss@a:1,b:2,[::1]:3/my%20app"
         "?consistency=bounded(2)&autocommit=true&timeout_s=1.5&cafile=ca.pem&host=c"
@@ -27,7 +27,7 @@ def test_a_url_says_everything() -> None:
     )
 
 
-def test_servers_may_have_addresses_of_ipv6() -> None:
+def test_servers_may_have_ipv6_addresses() -> None:
     assert Settings.parse("dqlite://a:1,[::1]:2,[::2]/app").addresses == (
         *("a:1", "[::1]:2", "[::2]:2379"),
     )
@@ -48,7 +48,9 @@ def test_arguments_win_over_the_url() -> None:
         ("a:1,b,c:3", ("a:1", "b:2379", "c:3")),
     ],
 )
-def test_a_port_at_the_end_is_that_of_all(hosts: str, addresses: tuple[str, ...]) -> None:
+def test_a_single_trailing_port_applies_to_all_hosts(
+    hosts: str, addresses: tuple[str, ...]
+) -> None:
     assert to_addresses(hosts) == addresses
 
 
@@ -69,18 +71,18 @@ def test_a_port_at_the_end_is_that_of_all(hosts: str, addresses: tuple[str, ...]
         "dqlite:///app?cafile=does-not-exist.pem",
     ],
 )
-def test_what_has_no_meaning_is_refused(url: str) -> None:
+def test_invalid_urls_are_refused(url: str) -> None:
     with pytest.raises(InterfaceError):
         connect(url)
 
 
-def test_a_url_in_place_of_a_host_is_answered_with_what_to_leave_out() -> None:
+def test_an_http_url_as_a_host_is_refused_with_a_hint() -> None:
     with pytest.raises(InterfaceError, match="without http://"):
         connect("dqlite://http://10.0.0.1:2379/app")
 
 
 @pytest.mark.parametrize("path", ["doors.db", ":memory:", Path("doors.db"), b"doors.db"])
-def test_a_file_for_sqlite3_is_answered_with_the_form_of_a_url(path: Any) -> None:
+def test_a_file_path_is_refused_with_the_url_format(path: Any) -> None:
     with pytest.raises(InterfaceError, match="dqlite://HOST/DATABASE"):
         connect(path)
 
@@ -103,7 +105,7 @@ def test_numbers_may_be_written_as_text() -> None:
 
 
 @pytest.mark.parametrize("text", ["linearizable", "local", "bounded(0.5)", "bounded(10)"])
-def test_a_consistency_is_written_as_it_is_read(text: str) -> None:
+def test_a_consistency_level_survives_parsing_and_formatting(text: str) -> None:
     assert str(Consistency.parse(text)) == text
 
 

@@ -1,4 +1,4 @@
-"""What SQLAlchemy's own suite (tests/alchemy) does not ask of the dialects, and Alembic on them."""
+"""Behaviour of the dialects that SQLAlchemy's own suite (tests/alchemy) omits, and Alembic."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def engine(service: FakeSql) -> Engine:
     made.dispose()
 
 
-def test_levels_of_isolation_are_the_drivers(engine: Engine) -> None:
+def test_isolation_levels_map_to_the_drivers(engine: Engine) -> None:
     with engine.connect() as connection:
         raw = connection.connection.dbapi_connection
         assert connection.get_isolation_level() == "DEFERRED"
@@ -104,7 +104,7 @@ def test_levels_of_isolation_are_the_drivers(engine: Engine) -> None:
         assert connection.scalars(select(DRINK.c.name)).all() == ["tea"]
 
 
-def test_what_manuals_say_of_sqlite_files_works(service: FakeSql) -> None:
+def test_common_recipes_for_sqlite_files_work(service: FakeSql) -> None:
     url = service.url(f"alchemy{len(service.calls)}")
     engine = create_engine(url, isolation_level="READ UNCOMMITTED", pool_pre_ping=True)
 
@@ -121,7 +121,7 @@ def test_what_manuals_say_of_sqlite_files_works(service: FakeSql) -> None:
     engine.dispose()
 
 
-def test_sessions_that_have_read_both_write(engine: Engine) -> None:
+def test_two_deferred_connections_can_both_write_after_reading(engine: Engine) -> None:
     with engine.connect() as one, engine.connect() as other:
         for connection in (one, other):
             connection.execute(select(DRINK)).all()
@@ -131,7 +131,7 @@ def test_sessions_that_have_read_both_write(engine: Engine) -> None:
         assert set(one.scalars(select(DRINK.c.name))) == {"tea", "ale"}
 
 
-def test_who_asks_for_it_writes_only_on_what_is_still_true(service: FakeSql) -> None:
+def test_a_serializable_connection_cannot_write_after_a_stale_read(service: FakeSql) -> None:
     url = service.url(f"alchemy{len(service.calls)}")
     engine = create_engine(url, isolation_level="SERIALIZABLE")
     METADATA.create_all(engine)
@@ -145,7 +145,7 @@ def test_who_asks_for_it_writes_only_on_what_is_still_true(service: FakeSql) -> 
     engine.dispose()
 
 
-def test_many_new_objects_are_one_statement_and_know_their_keys(engine: Engine) -> None:
+def test_many_new_objects_are_inserted_in_one_statement_and_get_their_keys(engine: Engine) -> None:
     drinks = [Drink(name=str(number)) for number in range(300)]
     told = []
     event.listen(engine, "before_cursor_execute", lambda *arguments: told.append(arguments[2]))
@@ -157,13 +157,15 @@ def test_many_new_objects_are_one_statement_and_know_their_keys(engine: Engine) 
         assert sorted(found) == [(drink.id, drink.name) for drink in drinks]
 
 
-def test_a_read_may_ask_for_less_than_the_newest(engine: Engine, service: FakeSql) -> None:
+def test_an_execution_option_sets_the_consistency_of_a_read(
+    engine: Engine, service: FakeSql
+) -> None:
     with engine.connect() as connection:
         connection.execute(select(DRINK).execution_options(dqlite_consistency="bounded(2)"))
         assert service.queries[-1].max_staleness_ms == 2000
 
 
-def test_several_servers_stand_in_a_url(service: FakeSql) -> None:
+def test_a_url_can_list_several_servers(service: FakeSql) -> None:
     engine = create_engine(f"dqlite:///app?host=127.0.0.1:9&host={service.address}&create=true")
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT 1")) == 1
@@ -173,7 +175,7 @@ def test_several_servers_stand_in_a_url(service: FakeSql) -> None:
 def test_a_lost_transaction_leaves_a_usable_connection(engine: Engine, service: FakeSql) -> None:
     with engine.connect() as connection:
         connection.execute(insert(DRINK).values(name="tea"))
-        for _ in range(30):  # more often than the driver runs it anew
+        for _ in range(30):  # more often than the driver replays a transaction
             service.fail_next("Transact.execute")
         with pytest.raises(Exception, match="lost") as caught:
             connection.execute(insert(DRINK).values(name="tea"))
@@ -185,7 +187,7 @@ def test_a_lost_transaction_leaves_a_usable_connection(engine: Engine, service: 
         assert connection.scalars(select(DRINK.c.name)).all() == ["ale"]
 
 
-def test_a_url_may_say_that_it_is_sqlites(service: FakeSql) -> None:
+def test_a_url_with_the_sqlite_scheme_works(service: FakeSql) -> None:
     url = f"sqlite+dqlite://{service.address}/app?create=true"
     engine = create_engine(url, connect_args={"consistency": "local"})
 
@@ -229,7 +231,7 @@ def test_asyncio_engines_buffer_and_stream(service: FakeSql) -> None:
     assert asyncio.run(drink()) == [str(number) for number in range(200)]
 
 
-def test_alembic_migrates_there_and_back(service: FakeSql, tmp_path: Path) -> None:
+def test_alembic_upgrades_and_downgrades(service: FakeSql, tmp_path: Path) -> None:
     url = service.url(f"alembic{len(service.calls)}")
     versions = tmp_path / "versions"
     versions.mkdir()

@@ -8,7 +8,7 @@ from tests.kit.processes import run
 
 
 def test_the_dialect_complies() -> None:
-    # The asyncio dialect is the blocking one and more.
+    # The asyncio dialect is built on the blocking one, so this covers both.
     command = [sys.executable, "-m", "tests.alchemy", "--asyncio", "--part"]
     ended = run(command, timeout_s=120)
     assert ended.returncode == 0, ended.stdout[-5000:]

@@ -67,17 +67,17 @@ def test_a_script_is_split_at_the_ends_of_statements() -> None:
         ("/* ; ", True),
     ],
 )
-def test_a_shell_sends_only_whole_statements(text: str, complete: bool) -> None:
+def test_only_complete_statements_are_recognized_as_complete(text: str, complete: bool) -> None:
     assert is_complete(text) is complete
 
 
 class Text(str):
-    """A text whose end can be seen."""
+    """A string that supports weak references, so that a test can see when it is freed."""
 
     __slots__ = ("__weakref__",)
 
 
-def test_long_texts_are_not_kept() -> None:
+def test_long_texts_are_not_cached() -> None:
     text = Text(f"INSERT INTO t VALUES ('{'x' * KNOWN_CHARACTERS_MAX}')")
     kept = weakref.ref(text)
     assert (verb(text), reads(text), parameter_names(text)) == ("INSERT", False, ())

@@ -1,4 +1,4 @@
-"""After an error with which the server undid a transaction its second half is not committed."""
+"""After an error that made the server roll a transaction back, its second half is not committed."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from tests.kit.fake_sql import FakeSql
 
 
 @pytest.mark.parametrize("code", [TOO_LARGE, INTERRUPTED])
-def test_it_has_to_be_rolled_back_before_anything_else(
+def test_a_transaction_that_the_server_ended_requires_a_rollback(
     monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
-    """Of OR ROLLBACK alone its author knows that it ends the transaction."""
+    """The exception is OR ROLLBACK, whose author knows that it ends the transaction."""
 
     async def undone(transaction: Transaction) -> Any:
         transaction.end()

@@ -1,4 +1,4 @@
-"""The keys that a connection gives its writes, and its recovery when servers evict its record."""
+"""The idempotency keys of a connection's writes, and its recovery when servers evict its record."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_a_client_id_is_replaced_before_it_is_too_old(
 
 
 @pytest.mark.parametrize("script", [INSERT, f"BEGIN; {INSERT}; COMMIT"])
-def test_an_evicted_connection_goes_on_unnoticed(
+def test_an_evicted_connection_recovers_transparently(
     fake: FakeSql, connection: Any, stored: Any, monkeypatch: Any, script: str
 ) -> None:
     monkeypatch.setattr(key_table, "MAX_RECORD_BYTES", 600)

@@ -1,9 +1,9 @@
-"""Run Django's own tests on a cluster.
+"""Run Django's own test suite on a cluster.
 
-``python -m tests.django [--members N] [LABEL...]``: labels are Django's, such as ``queries`` or
-``lookup.tests.LookupTests``; without any it is all that says something about a database. What is
-left out stands in the backend's ``features``, with reasons. Options of Django's runner are passed
-on, as ``--failfast``.
+``python -m tests.django [--members N] [LABEL...]``. Labels are Django's, such as ``queries`` or
+``lookup.tests.LookupTests``; the default is all tests that concern a database. The backend's
+``features`` lists the skipped tests with reasons. Options such as ``--failfast`` are passed on to
+Django's runner.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import django
 from tests.kit.processes import Cluster
 from tests.kit.toolchains import cache
 
-# The others test forms, templates, HTTP and the like, or other databases.
+# The remaining labels test forms, templates, HTTP and the like, or other databases.
 LABELS: Final = """
     aggregation aggregation_regress annotations async backends basic bulk_create
     composite_pk constraints contenttypes_tests custom_columns custom_lookups custom_managers
@@ -59,7 +59,7 @@ USE_TZ = False
 
 
 def fetched() -> Path:
-    """Return Django's tests, of the version that is installed."""
+    """Return the directory with the tests of the installed Django, and download it if needed."""
     version = django.get_version()
     folder = cache() / f"django-{version}"
     if not folder.exists():

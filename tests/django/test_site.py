@@ -1,4 +1,4 @@
-"""A site as docs/django.md makes it, on three servers whose leader is killed while it is used."""
+"""The site from docs/django.md, on three servers whose leader is killed while it is in use."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.process
 
 VISITS = 30
 DONE = "visited"
-# Somebody logs in, and adds item after item on a page of the admin.
+# A user logs in and adds items one by one on an admin page.
 VISITOR = f"""
 import os
 os.environ["DJANGO_SETTINGS_MODULE"] = "shop.settings"
@@ -49,7 +49,7 @@ def leader(machines: Machines) -> Machine:
     return next(one for n, one in enumerate(machines.all, 1) if f"10.0.0.{n}:" in endpoint)
 
 
-def test_a_site_goes_on_when_the_leader_is_killed(tmp_path: Path) -> None:
+def test_a_site_keeps_working_when_the_leader_is_killed(tmp_path: Path) -> None:
     require_module("django")
     requires(*PAGE_REQUIREMENTS)
     with Machines(3, tmp_path) as machines, ThreadPoolExecutor(1) as thread:

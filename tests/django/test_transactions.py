@@ -1,4 +1,4 @@
-"""Blocks, savepoints and settings of Django's, as servers see them."""
+"""Django's atomic blocks, savepoints and settings, and their effect on the servers."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_a_schema_is_undone_with_its_block(
     assert shop.introspection.table_names() == ["item"]
 
 
-def test_a_block_that_only_reads_holds_up_nobody(shop: Any) -> None:
+def test_a_read_only_block_does_not_block_writers(shop: Any) -> None:
     with transaction.atomic():
         assert names(shop) == []
         put(connections["other"], "lamp")
