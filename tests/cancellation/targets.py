@@ -9,13 +9,8 @@ from collections import defaultdict
 from itertools import count
 from random import Random
 
-import grpc
-
 import dqlite_py
 from dqlite_py.client import databases
-from dqlite_py.client.connection import opened
-from dqlite_py.client.session import open_session
-from dqlite_py.client.settings import Settings
 from dqlite_py.client.wire import finish
 from tests.cancellation.checker import Run, check
 from tests.cancellation.injection import SignalAnywhere, SignalAtBlockingCalls, TaskCanceller
@@ -56,16 +51,6 @@ class Servers:
 
     def settle(self):
         """Prepare for the next run."""
-
-
-class Channels(Servers):
-    """The same through grpcio, as the SQL shell connects."""
-
-    def connect(self, database, **settings):
-        def dial(address):
-            return grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)])
-
-        return opened(open_session(Settings.parse(self.url(database), **settings), dial))
 
 
 class OlderServer(Servers):

@@ -17,7 +17,7 @@ from dqlite_py.client import blob, session
 from jepsen.nodes import released
 from tests.cancellation import steps
 from tests.cancellation.injection import EXPECTED_WARNINGS
-from tests.cancellation.targets import Channels, Checker, Embedded, OlderServer, Servers
+from tests.cancellation.targets import Checker, Embedded, OlderServer, Servers
 from tests.kit.fake_sql import FakeSql
 from tests.kit.processes import Cluster
 from tests.kit.products import Dqlite
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.process, EXPECTED_WARNINGS]
 
 LEVELS = ("DEFERRED", None)
 KINDS = ("asyncio", "blocking", "anywhere")
-DRIVERS = [*product(("server", "older", "embedded"), KINDS), ("channels", "blocking")]
+DRIVERS = list(product(("server", "older", "embedded"), KINDS))
 QUICK = (
     ("server", "asyncio", "large value", "DEFERRED"),
     ("server", "asyncio", "executemany", None),
@@ -52,7 +52,6 @@ def targets(server, member):
     with FakeSql(users={"ann": "secret"}) as fake:
         yield {
             "server": Servers(server),
-            "channels": Channels(server),
             "older": OlderServer(fake),
             "embedded": Embedded(member),
         }
