@@ -1,4 +1,4 @@
-"""How things are put to an operator, on a terminal and on the status page."""
+"""Formatting of values and failure reasons for the terminal and the status page."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ UNREACHED: Final = "the others can not reach it"
 
 
 def date_of(unix_s: int) -> str:
-    """Return a day as people and programs read it."""
+    """Format a Unix time as a UTC date, YYYY-MM-DD."""
     return f"{datetime.fromtimestamp(unix_s, UTC):%Y-%m-%d}"
 
 
 def size_of(size_bytes: float) -> str:
-    """Return a size for people, as ``12.3 MiB``."""
+    """Format a size in binary units, such as ``12.3 MiB``."""
     size, unit = float(size_bytes), "B"
     for larger in ("KiB", "MiB", "GiB", "TiB"):
         if size < 1024:
@@ -27,17 +27,17 @@ def size_of(size_bytes: float) -> str:
 
 
 def number_of(value: float) -> str:
-    """Return a whole number for people, its digits in groups of three."""
+    """Round to an integer and format it with its digits in groups of three."""
     return f"{round(value):,}".replace(",", "\u202f")
 
 
 def measure_of(value: float) -> str:
-    """Return a number with as many digits as are of interest."""
+    """Format a value with two significant digits if it is below 100, else as an integer."""
     return number_of(value) if value >= 100 or value == 0 else f"{value:.2g}"
 
 
 def duration_of(seconds: float) -> str:
-    """Return a time for people, in the largest unit that says enough."""
+    """Format a duration in the largest unit of which it has at least two, such as ``90 min``."""
     for unit, length_s in (("days", 86400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length_s:
             return f"{round(seconds / length_s)} {unit}"
