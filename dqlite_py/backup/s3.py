@@ -149,7 +149,7 @@ def _entries(operation: str, field: str, folder: str) -> list[tuple[str, Any]]:
             for entry in page.get(field, ())
             if entry["Key"].startswith(prefix)
         ]
-    # Some services ignore the delimiter for uploads, and consoles store a folder as an object.
+    # Some services ignore the delimiter for uploads, and consoles store a directory as an object.
     return [(name, entry) for name, entry in named if name and "/" not in name]
 
 
@@ -213,7 +213,7 @@ def _new_client() -> Any:
 def _request(operation: str, **parameters: Any) -> Any:
     with _translated():
         response = getattr(_CLIENT.get(), operation)(**parameters)
-    # A web server that answers 200 to everything must not pass for a successful upload.
+    # A web server that responds 200 to everything must not pass for a successful upload.
     if operation in _REQUIRED_FIELDS and _REQUIRED_FIELDS[operation] not in response:
         raise OSError(errno.EPROTO, _NOT_S3)
     return response

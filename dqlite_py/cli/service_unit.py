@@ -30,7 +30,7 @@ _ASSIGNMENT: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """How systemd starts the server, with all drop-in files applied."""
+    """The command line, environment and user of the installed unit, with drop-ins applied."""
 
     path: Path  # the main unit file
     program: Sequence[str]  # the command line up to and including "server"

@@ -23,7 +23,7 @@ ONE_TIME_FLAGS: Final = frozenset(
         "restore-identity",
     }
 )
-"""Flags that describe one recovery, not the server. They take effect beside ``--config-file``."""
+"""Flags that describe one recovery, not the server. They apply even with ``--config-file``."""
 
 
 @dataclass(frozen=True, slots=True)
