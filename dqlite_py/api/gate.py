@@ -156,7 +156,7 @@ class Gate:
 
     def _stream(self, route: Route) -> Callable[[Any, Send, Call], Awaitable[None]]:
         handler, access = route.handler, route.access
-        assert isinstance(access, Access), "what a stream will ask for is not known yet"
+        assert isinstance(access, Access), "a stream's access level cannot depend on its request"
 
         async def admitted(requests: AsyncIterator[Any] | Any, send: Send, call: Call) -> None:
             self._check_metadata(call)

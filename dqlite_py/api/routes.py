@@ -48,16 +48,16 @@ class AsCaller(Protocol):
 class Access(Enum):
     """The access level that a route requires while authentication is on; see `gate.AccessGate`."""
 
-    ANYBODY = "anybody, or the service finds out who calls and judges each message of a stream"
-    JUDGED = "anybody who says who it is; the service judges the request"
+    ANYBODY = "no check at the gate; a stream's service may authorize each message itself"
+    JUDGED = "any authenticated caller; the service authorizes the request"
     USER = "any user"
-    USER_HERE = "any user, by what this member knows without asking the others"
-    ROOT = "users with the role root"
+    USER_HERE = "any user, according to this member's local auth state"
+    ROOT = "root, according to the latest auth state of the cluster"
     # For calls that concern only this member, and that are needed most when there is no quorum.
-    ROOT_HERE = "users with the role root, by what this member knows"
+    ROOT_HERE = "root, according to this member's local auth state"
     # For calls that the leader executes without checking the caller again. The gate therefore also
     # confirms with the cluster whether authentication is on.
-    ROOT_UNJUDGED = "users with the role root, whom nobody judges later"
+    ROOT_UNJUDGED = "root, checked at the gate only"
 
 
 def _never(_request: Any) -> bool:
