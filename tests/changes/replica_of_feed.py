@@ -1,4 +1,4 @@
-"""A copy of a database in sqlite3, made of a feed of its changes alone."""
+"""A sqlite3 copy of a database that is built only from its change feed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def apply(copy: sqlite3.Connection, changes: Iterable[dict[str, Any]]) -> None:
     """Apply the changes of a transaction, in order."""
     for change in changes:
         if change["op"] == "schema":
-            if "TRIGGER" not in change["sql"].upper():  # what they do is told
+            if "TRIGGER" not in change["sql"].upper():  # the feed already has the triggers' effects
                 copy.execute(change["sql"])
             continue
         assert change["op"] != "reread", change

@@ -1,4 +1,4 @@
-"""The driver's feed on a simulated cluster: its wire runs the Changes handler of a member."""
+"""The driver's change feed on a simulated cluster, calling a member's Changes handler directly."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class SimStream:
 
 
 class SimWire:
-    """The part of ``Wire`` that a feed uses."""
+    """The part of the driver's transport that a change feed uses."""
 
     def __init__(self, member: SimReplica) -> None:
         self._member = member

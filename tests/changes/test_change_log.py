@@ -1,4 +1,4 @@
-"""What is written down of users' changes: right for every way in which SQLite changes rows."""
+"""The change log records users' changes correctly, for every way in which SQLite changes rows."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.changes.replica_of_feed import apply
 
 
 class Writer:
-    """Runs statements as the leader does: requests of their own, or of one transaction."""
+    """Runs statements as the leader does, as single requests or in an interactive transaction."""
 
     def __init__(self, kept_bytes: int = change_log.KEPT_BYTES) -> None:
         self.connection = apsw.Connection(":memory:")
@@ -44,7 +44,7 @@ class Writer:
         )
 
     def request(self, *texts: str, runs: Any = ()) -> None:
-        """Run statements, all or none."""
+        """Run statements atomically, as one request."""
         self.connection.execute("SAVEPOINT request")
         self.state = ConnectionState(foreign_keys=True)
         try:
@@ -96,7 +96,7 @@ def writer() -> Iterator[Writer]:
         yield made
 
 
-def test_rows_are_told_as_they_were_and_are(writer: Writer) -> None:
+def test_old_and_new_rows_are_recorded(writer: Writer) -> None:
     writer.request("CREATE TABLE t(id INTEGER PRIMARY KEY, a TEXT, r REAL)")
     assert writer.changes() == [
         {
@@ -118,12 +118,12 @@ def test_rows_are_told_as_they_were_and_are(writer: Writer) -> None:
     ]
 
 
-def test_a_table_without_a_key_is_told_with_its_rowid(writer: Writer) -> None:
+def test_a_table_without_a_key_is_recorded_with_its_rowid(writer: Writer) -> None:
     writer.request('CREATE TABLE t("rowid" TEXT, b)', "INSERT INTO t VALUES ('x', 1)")
     assert writer.changes()[1]["new"] == {"_rowid_": 1, "rowid": "x", "b": 1}
 
 
-def test_only_users_tables_are_told(writer: Writer) -> None:
+def test_only_user_tables_are_recorded(writer: Writer) -> None:
     writer.request("CREATE VIRTUAL TABLE f USING fts5(x)", "INSERT INTO f VALUES ('hello')")
     assert [change["op"] for change in writer.changes()] == ["schema"]
     writer.request("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT)", "ANALYZE")
@@ -132,14 +132,14 @@ def test_only_users_tables_are_told(writer: Writer) -> None:
     assert writer.changes() == [{"op": "insert", "table": "t", "new": {"id": 1}}]
 
 
-def test_a_table_made_of_a_query_is_told_with_its_rows(writer: Writer) -> None:
+def test_create_table_as_select_is_recorded_with_its_rows(writer: Writer) -> None:
     writer.request("CREATE TABLE t AS SELECT 1 AS a UNION ALL SELECT 2")
     schema, *rows = writer.changes()
     assert schema["sql"] == "CREATE TABLE t(a)"
     assert [row["new"] for row in rows] == [{"rowid": 1, "a": 1}, {"rowid": 2, "a": 2}]
 
 
-def test_of_a_table_with_computed_columns_only_the_key_of_old_rows_is_told(writer: Writer) -> None:
+def test_with_virtual_columns_only_the_key_of_an_old_row_is_recorded(writer: Writer) -> None:
     writer.request("CREATE TABLE v(a, k INTEGER PRIMARY KEY, b AS (a + 1), c UNIQUE)")
     writer.request("INSERT INTO v(a, k, c) VALUES (1, 1, 1), (2, 2, 2)")
     assert [one.get("new") for one in list(writer.transactions())[1]] == [
@@ -156,14 +156,14 @@ def test_of_a_table_with_computed_columns_only_the_key_of_old_rows_is_told(write
     assert [one["op"] for one in writer.changes()] == ["delete", "delete", "schema"]
 
 
-def test_what_can_not_be_told_is_to_be_read_again(writer: Writer) -> None:
+def test_rows_that_cannot_be_recorded_produce_a_reread(writer: Writer) -> None:
     writer.request("CREATE TABLE v(a TEXT PRIMARY KEY, b AS (a + 1))", "CREATE TABLE t(a TEXT)")
     assert len(writer.changes()) == 2
     writer.request("INSERT INTO v VALUES (1), (2)", "INSERT INTO t VALUES (CAST(x'ff' AS TEXT))")
     assert writer.changes() == [{"op": "reread", "table": "v"}, {"op": "reread", "table": "t"}]
 
 
-def test_texts_that_are_not_utf8_keep_nobody_from_writing(writer: Writer) -> None:
+def test_invalid_utf8_does_not_prevent_writes(writer: Writer) -> None:
     bad = "CAST(x'ff' AS TEXT)"
     writer.request("CREATE TABLE v(a INTEGER PRIMARY KEY, b, c AS (a + 1))", "CREATE TABLE t(a, b)")
     writer.changes()
@@ -176,7 +176,7 @@ def test_texts_that_are_not_utf8_keep_nobody_from_writing(writer: Writer) -> Non
     assert [one for (one,) in writer.transactions()] == [{"op": "reread", "table": "t"}] * 2
 
 
-def test_what_can_not_be_told_is_not_forgotten_for_what_is_too_much() -> None:
+def test_an_earlier_reread_survives_exceeding_the_size_limit() -> None:
     with closing(Writer(KEPT_BYTES_MIN)) as writer:
         writer.request(
             "CREATE TABLE odd(a TEXT)",
@@ -201,7 +201,7 @@ def test_a_statement_that_changes_too_much_names_its_tables() -> None:
         assert ("reread", "t") in kinds
 
 
-def test_only_so_much_is_kept_and_positions_go_on() -> None:
+def test_retention_is_limited_and_positions_keep_increasing() -> None:
     with closing(Writer(KEPT_BYTES_MIN)) as writer:
         writer.request("CREATE TABLE t(a)")
         for _ in range(30):
@@ -219,11 +219,12 @@ def test_only_so_much_is_kept_and_positions_go_on() -> None:
         assert again[0] == again[1] > last + 1
 
 
-def test_the_log_begins_anew_behind_a_leader_that_wrote_nothing_down(writer: Writer) -> None:
+def test_the_log_is_reset_after_a_leader_that_recorded_no_changes(writer: Writer) -> None:
     writer.request("CREATE TABLE t(a)")
     before = change_log.ends(writer.connection)
     machine = SqlMachine(0)
-    for note, begins_anew in ((b"3.51.0", False), (b"", True)):  # older ones leave no note
+    # Older leaders write no entry metadata.
+    for note, begins_anew in ((b"3.51.0", False), (b"", True)):
         machine.open(writer.connection, note)
         after = change_log.ends(writer.connection)
         assert before is not None
@@ -231,8 +232,8 @@ def test_the_log_begins_anew_behind_a_leader_that_wrote_nothing_down(writer: Wri
         assert (after[0] - 1 > before[1]) is begins_anew
 
 
-def test_a_statement_from_before_it_was_switched_on_tells_its_rows(writer: Writer) -> None:
-    """SQLite empties a whole table without a look at its rows, unless somebody wants to know."""
+def test_a_statement_compiled_before_the_log_was_enabled_records_its_rows(writer: Writer) -> None:
+    """Without a preupdate hook, SQLite empties a whole table without visiting its rows."""
     switch(writer.connection, 0, newest=8)
     writer.request("CREATE TABLE t(a)")
     for _ in range(2):
@@ -245,7 +246,7 @@ def test_a_statement_from_before_it_was_switched_on_tells_its_rows(writer: Write
     assert [len(changes) for changes in writer.transactions()] == [2, 2]
 
 
-def test_what_a_transaction_takes_back_is_not_told(writer: Writer) -> None:
+def test_rolled_back_changes_are_not_recorded(writer: Writer) -> None:
     writer.request("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE)")
     writer.changes()
     writer.begin()
@@ -265,7 +266,7 @@ def test_what_a_transaction_takes_back_is_not_told(writer: Writer) -> None:
     assert told_rows == [(1, 1), (2, 2), (5, 5), (6, 6), (10, 10)]
 
 
-def test_a_schema_that_a_transaction_takes_back_is_not_told(writer: Writer) -> None:
+def test_a_rolled_back_schema_change_is_not_recorded(writer: Writer) -> None:
     writer.begin()
     for text in ("SAVEPOINT one", "CREATE TABLE t(a)", "ROLLBACK TO one", "CREATE TABLE u(a)"):
         writer.step(text)
@@ -273,7 +274,7 @@ def test_a_schema_that_a_transaction_takes_back_is_not_told(writer: Writer) -> N
     assert [one["sql"] for one in writer.changes()] == ["CREATE TABLE u(a)"]
 
 
-def test_the_log_shows_in_no_function_of_users(writer: Writer) -> None:
+def test_the_log_is_invisible_to_user_functions_and_schema_queries(writer: Writer) -> None:
     writer.request("CREATE TABLE t(a INTEGER PRIMARY KEY)")
     writer.begin()
     writer.step("INSERT INTO t VALUES (70), (71)")
@@ -283,7 +284,7 @@ def test_the_log_shows_in_no_function_of_users(writer: Writer) -> None:
     writer.commit()
 
 
-def test_a_part_of_a_blob_is_told_with_its_row(writer: Writer) -> None:
+def test_an_incremental_blob_write_is_recorded_with_its_row(writer: Writer) -> None:
     writer.request("CREATE TABLE t(a, b)", "INSERT INTO t VALUES (1, zeroblob(4))")
     writer.changes()
     writer.begin()
@@ -303,11 +304,11 @@ def test_a_part_of_a_blob_is_told_with_its_row(writer: Writer) -> None:
         ("PRAGMA change_log", None),
         ("PRAGMA change_logs=1", None),
         ("SELECT 1", None),
-        # Whoever tried each way to part the blanks would need days.
+        # A pattern that backtracked over this whitespace would take days.
         pytest.param(f"PRAGMA change_log=ON{' ' * 1_000_000}x", None, id="long"),
     ],
 )
-def test_the_pragma_says_how_much_is_kept(sql: str, kept_bytes: int | None) -> None:
+def test_the_pragma_sets_the_retention(sql: str, kept_bytes: int | None) -> None:
     assert wanted(sql) == kept_bytes
 
 
@@ -367,7 +368,7 @@ def _any_statement(random_: random.Random) -> str:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_copy_made_of_the_feed_equals_the_tables(writer: Writer, seed: int) -> None:
+def test_a_copy_built_from_the_feed_equals_the_tables(writer: Writer, seed: int) -> None:
     random_ = random.Random(seed)
     for text in SCHEMA.replace("END;", "END;;").split(";\n"):
         writer.request(text.strip().removesuffix(";"))

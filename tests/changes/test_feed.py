@@ -1,4 +1,4 @@
-"""What the feed tells on simulated clusters: what is committed, and all of it."""
+"""On simulated clusters, the change feed delivers all committed changes and no others."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def play_feed(folder: Path, scene: Callable[[SimCluster], Awaitable[None]]) -> N
 
 
 async def following(member: SimReplica, since: str = "") -> Follower:
-    """Return a reader that has been told where it begins."""
+    """Return a feed reader that has already received its start position."""
     assert isinstance(member, SqlReplica)
     follower = member.sql.feeds.follow(NAME, (), since)
     if not since:
@@ -41,13 +41,13 @@ async def following(member: SimReplica, since: str = "") -> Follower:
 
 
 async def told(follower: Follower) -> list[Any]:
-    """Return the next rows, once there are any."""
+    """Wait for the next inserted rows, and return their values."""
     while not (events := await follower.read(None)):
         await follower.news(60.0)
     return [change["new"]["a"] for event in events for change in event.changes or ()]
 
 
-def test_what_a_cut_off_leader_executes_is_never_told(tmp_path: Path) -> None:
+def test_writes_of_an_isolated_leader_are_never_delivered(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         readers = [await following(member) for member in (old, others_than(cluster, old)[0])]
@@ -70,10 +70,10 @@ def test_what_a_cut_off_leader_executes_is_never_told(tmp_path: Path) -> None:
     play_feed(tmp_path, scene)
 
 
-def test_nothing_is_lost_when_users_change_while_it_is_read(
+def test_nothing_is_lost_when_permissions_change_during_a_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The gate asks again then, and what was found the first time was told to nobody."""
+    """The request gate then retries the read, and the first result was never delivered."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -84,7 +84,7 @@ def test_nothing_is_lost_when_users_change_while_it_is_read(
         def changed(*arguments: Any) -> None:
             nonlocal judged
             judged += 1
-            if judged == 2:  # when the rows have been read
+            if judged == 2:  # after the rows have been read
                 raise AuthOldRevision
             judge(*arguments)
 

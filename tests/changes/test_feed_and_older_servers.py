@@ -1,4 +1,4 @@
-"""Servers of the released version write no changes down, and whoever follows is told."""
+"""Released servers record no changes, and a feed reports the resulting gap to its consumer."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 
 
 def start_and_upgrade(cluster: Cluster) -> None:
-    """Only an upgraded cluster accepts the release again; a new one logs page deltas at once."""
+    """Start on the release and upgrade, because a new cluster logs deltas that it cannot read."""
     for member in cluster.start().members:
         exchange(cluster, member, TODAYS)
 
 
 @contextmanager
 def followed(cluster: Cluster) -> Iterator[dqlite_py.Connection]:
-    """Connect to a new database with a table whose changes are kept."""
+    """Connect to a new database that has a change log and one table."""
     url = f"dqlite://{','.join(cluster.endpoints)}/app?create=true"
     with closing(dqlite_py.connect(url, autocommit=True, timeout=60)) as connection:
         connection.execute("PRAGMA change_log=ON")
@@ -32,7 +32,7 @@ def followed(cluster: Cluster) -> Iterator[dqlite_py.Connection]:
         yield connection
 
 
-def test_what_an_older_leader_writes_is_not_passed_over() -> None:
+def test_writes_of_an_older_leader_are_not_silently_skipped() -> None:
     released = released_server()
     with Cluster(released, 3) as cluster:
         start_and_upgrade(cluster)
@@ -55,7 +55,7 @@ def test_what_an_older_leader_writes_is_not_passed_over() -> None:
                 connection.changes(since=since)
 
 
-def test_nor_once_those_that_saw_it_were_started_anew() -> None:
+def test_writes_of_an_older_leader_are_not_skipped_after_restarts() -> None:
     released = released_server()
     with Cluster(released, 3, options=Options(extra=("--snapshot-count=50",))) as cluster:
         start_and_upgrade(cluster)
@@ -66,7 +66,7 @@ def test_nor_once_those_that_saw_it_were_started_anew() -> None:
             exchange(cluster, old, released)
             cluster.let_lead(old)
             connection.execute("INSERT INTO t VALUES (2)")
-            for number in range(300):  # until nobody needs the log of that write any more
+            for number in range(300):  # until that write is compacted out of the Raft log
                 old.client.put(b"key", b"%d" % number)
             cluster.wait_level()
             for member in (new, other):
@@ -77,7 +77,7 @@ def test_nor_once_those_that_saw_it_were_started_anew() -> None:
                 connection.changes(since=since)
 
 
-def test_feeds_go_on_after_snapshots_and_restarts_though_the_log_is_gone() -> None:
+def test_feeds_resume_after_snapshots_restarts_and_log_compaction() -> None:
     with Cluster(TODAYS, 3, options=Options(extra=("--snapshot-count=50",))) as cluster:
         cluster.start()
         late, *others = cluster.members

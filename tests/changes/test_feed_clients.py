@@ -53,7 +53,7 @@ def new_database(*endpoints: str) -> Iterator[tuple[str, dqlite_py.Connection]]:
 
 
 def position_before_the_end(connection: dqlite_py.Connection) -> str:
-    """Commit three transactions; return a position behind the first one's only row in ``t``."""
+    """Commit three transactions. Return a position after the first one's row, before its end."""
     with connection.changes("t") as feed:
         connection.execute("BEGIN")
         connection.execute("INSERT INTO t VALUES (1, zeroblob(100000))")
@@ -191,7 +191,7 @@ def test_positions_and_drivers_of_the_second_release_resume_a_transaction() -> N
         assert subprocess.check_output(command, cwd=folder, text=True, timeout=60) == "[] 1\n"
 
 
-def test_http_clients_of_a_cut_off_member_are_told_to_retry_until_it_has_caught_up(
+def test_http_clients_of_an_isolated_member_must_retry_until_it_has_caught_up(
     cluster: Cluster,
 ) -> None:
     """The last test of this module, because it enables authentication."""

@@ -1,4 +1,4 @@
-"""The feed of real servers: each transaction once, in order, whoever leads and is asked."""
+"""The change feed of real servers delivers each transaction once and in order, on any member."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def url(cluster: Cluster) -> str:
-    """A new database that keeps its changes."""
+    """The URL of a new database with a change log."""
     name = f"app{next(NAMES)}"
     with closing(SqlClient(cluster.endpoints[0])) as client:
         client.call("CreateDatabase", pb.CreateDatabaseRequest(name=name))
@@ -48,7 +48,7 @@ def url(cluster: Cluster) -> str:
 
 
 def write(url: str, writer: int) -> None:
-    """Leave a row for each transaction, and change some that others change too."""
+    """Insert one row per transaction, and update rows that the other writers also update."""
     random_ = random.Random(writer)
     with closing(dqlite_py.connect(url, timeout=60)) as connection:
         for serial in range(WRITES):
@@ -65,7 +65,7 @@ def write(url: str, writer: int) -> None:
 
 
 @pytest.mark.parametrize("kills", [1, pytest.param(5, marks=pytest.mark.long)])
-def test_each_transaction_comes_once_while_leaders_are_killed(
+def test_each_transaction_arrives_once_while_leaders_are_killed(
     cluster: Cluster, url: str, kills: int
 ) -> None:
     random_ = random.Random(1)
@@ -98,7 +98,7 @@ def test_each_transaction_comes_once_while_leaders_are_killed(
                 if change.get("table") == "done"
             ]
             positions.append(transaction.position)
-            if random_.random() < 0.1:  # as a program that was started anew, elsewhere
+            if random_.random() < 0.1:  # like a program that restarts and connects elsewhere
                 feed.close()
                 others = random_.sample(cluster.endpoints, 3)
                 elsewhere = f"dqlite://{','.join(others)}/{url.rpartition('/')[2]}"
@@ -115,11 +115,11 @@ def test_each_transaction_comes_once_while_leaders_are_killed(
             assert copy.execute(asked).fetchall() == connection.execute(asked).fetchall()
 
 
-def test_who_waits_no_longer_may_ask_again(url: str) -> None:
+def test_a_cancelled_wait_can_be_retried(url: str) -> None:
     async def follow() -> None:
         async with dqlite_py.aconnect(url, autocommit=True) as connection:
             feed = await connection.changes()
-            for _ in range(3):  # the later ones while it connects anew
+            for _ in range(3):  # the later cancellations hit the reconnect
                 waiting = asyncio.create_task(anext(feed))
                 await asyncio.sleep(0)
                 waiting.cancel()
@@ -132,7 +132,7 @@ def test_who_waits_no_longer_may_ask_again(url: str) -> None:
     asyncio.run(follow())
 
 
-def test_a_long_transaction_comes_in_parts_that_can_be_resumed(url: str) -> None:
+def test_a_large_transaction_arrives_in_resumable_parts(url: str) -> None:
     with closing(dqlite_py.connect(url)) as connection:
         connection.execute("CREATE TABLE t(id INTEGER PRIMARY KEY, x)")
         connection.commit()
@@ -150,7 +150,7 @@ def test_a_long_transaction_comes_in_parts_that_can_be_resumed(url: str) -> None
         assert [one["new"]["id"] for part in parts for one in part.changes] == list(range(200))
 
 
-def test_a_reader_that_is_too_late_is_told_where_to_begin_anew(url: str) -> None:
+def test_an_expired_position_fails_with_a_position_to_restart_from(url: str) -> None:
     async def follow(since: str) -> Any:
         async with (
             dqlite_py.aconnect(url) as connection,
@@ -178,7 +178,7 @@ def test_a_reader_that_is_too_late_is_told_where_to_begin_anew(url: str) -> None
             asyncio.run(follow(position))
 
 
-def test_a_full_database_can_be_deleted_from(cluster: Cluster, url: str) -> None:
+def test_deletes_work_in_a_database_over_its_quota(cluster: Cluster, url: str) -> None:
     insert = "INSERT INTO t VALUES (?, zeroblob(500))"
     with closing(dqlite_py.connect(url, autocommit=True)) as connection:
         connection.execute("CREATE TABLE t(id INTEGER PRIMARY KEY, x)")
@@ -186,7 +186,7 @@ def test_a_full_database_can_be_deleted_from(cluster: Cluster, url: str) -> None
         with closing(SqlClient(cluster.endpoints[0])) as client:
             quota = pb.SetQuotaRequest(name=url.rpartition("/")[2], quota_bytes=4096)
             client.call("SetQuota", quota)
-        for number in range(30):  # each makes the log longer
+        for number in range(30):  # each one enlarges the change log
             connection.execute("DELETE FROM t WHERE id = ?", (number,))
         with closing(dqlite_py.connect(url)) as other:
             for number in range(30, 60):
@@ -197,7 +197,7 @@ def test_a_full_database_can_be_deleted_from(cluster: Cluster, url: str) -> None
 
 
 def lines(endpoint: str, query: str, **headers: str) -> Iterator[str]:
-    """Yield the lines of an answer that does not end."""
+    """Yield the lines of an endless streaming response."""
     request = Request(f"http://{endpoint}/db/changes?{query}", headers=headers)
     with urlopen(request, timeout=20) as response:
         for line in response:
@@ -224,7 +224,7 @@ def test_any_program_reads_the_feed_over_http(cluster: Cluster, url: str) -> Non
             next(lines(cluster.endpoints[0], f"{query}&since=nonsense"))
 
 
-def test_a_feed_that_is_asked_for_wrongly_says_how(url: str) -> None:
+def test_invalid_feed_arguments_raise_programming_errors(url: str) -> None:
     names: Any = ["t", "u"]
     number: Any = 3
     with closing(dqlite_py.connect(url)) as connection:
@@ -234,8 +234,8 @@ def test_a_feed_that_is_asked_for_wrongly_says_how(url: str) -> None:
             connection.changes("t", since=number)
 
 
-def test_only_who_may_read_the_database_follows_it(cluster: Cluster, url: str) -> None:
-    """The last test of this module: users are there from now on."""
+def test_following_a_database_requires_read_permission(cluster: Cluster, url: str) -> None:
+    """The last test of this module, because it enables authentication."""
     endpoint, name = cluster.endpoints[0], url.rpartition("/")[2]
     with UserClient(endpoint) as users:
         users.call(grant("as", f"dqlite/sql/{name}".encode()), found(users))

@@ -30,7 +30,7 @@ from tests.kit.sim_scenes import (
 from tests.kit.sql_cluster import NAME, SqlCluster, execute
 
 TABLES = ("a", "b")
-LARGE_BYTES = 70_000  # a transaction with such a row comes in parts
+LARGE_BYTES = 70_000  # a transaction with such a row arrives in parts
 MAX_SILENCE_S = 30.0  # of virtual time; docs/changes.md tells clients to reconnect after it
 Fault = Callable[[SimCluster, SimReplica], None]
 
@@ -82,7 +82,7 @@ def test_a_member_without_a_quorum_ends_its_feeds_and_sends_no_heartbeat(
         async with asyncio.timeout(MAX_SILENCE_S):
             with pytest.raises(CallFailed, match="UNAVAILABLE"):
                 while "write" in role and (await stream.receive()).packed_changes:
-                    pass  # the others may commit what a leader could still send
+                    pass  # the others may commit entries that the leader could still send
                 await stream.receive()
 
     play(tmp_path, scene, kind=SqlCluster)
@@ -230,7 +230,8 @@ class Consumer:
                 await self.open(self.positions[-1])
         assert self.positions == sorted(set(self.positions))
         self._parts.clear()
-        while (received := self.transactions()) != expected:  # again, resuming behind every part
+        # Read again, resuming after every part.
+        while (received := self.transactions()) != expected:
             assert received == expected[: len(received)]
             await self.feed.close()
             await self.open(self.positions[-1])
@@ -270,7 +271,7 @@ async def inject_faults(cluster: SimCluster, random: Random, done: asyncio.Futur
 
 
 async def break_continuity(cluster: SimCluster, how: str) -> None:
-    """Make a change that the log does not have, then write more than any consumer has read."""
+    """Create a gap in the change log, then write more than any consumer has read."""
     leader = leader_of(cluster)
     if how == "drop":
         await leader.replica.databases.drop(NAME)

@@ -1,4 +1,4 @@
-"""Clusters shared by the conformance tests; KIT_PRODUCT=etcd proves the tests themselves."""
+"""Clusters shared by the conformance tests. KIT_PRODUCT=etcd validates the tests themselves."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ def _needs_etcd() -> None:
 
 @pytest.fixture
 def etcd_version() -> EtcdVersion:
-    """The version that is compared with; a module may have others."""
+    """The etcd version to compare with. A test module may override this fixture."""
     return OLDER
 
 
 @pytest.fixture
 def pair(etcd_version: EtcdVersion) -> Iterator[tuple[Cluster, Cluster]]:
-    """Three members of the subject, and one real etcd.
+    """Three members of the product under test, and one real etcd.
 
-    When etcd 3.5.1 is its own subject it has one member: members that do not answer a transaction
-    themselves leave its ranges out, so one whose range fails after a put diverges there.
+    When etcd 3.5.1 is itself under test, it has one member. Its other members skip the ranges of a
+    transaction, so they diverge if a range fails after a put.
     """
     product = under_test()
     size = 1 if product.name == "etcd" else 3
-    options = Options(extra=("--bcrypt-cost=4",))  # passwords are not what takes the time
+    options = Options(extra=("--bcrypt-cost=4",))  # keep password hashing fast
     with (
         Cluster(product, size, options=options) as ours,
         Cluster(Etcd(etcd_version), 1, options=options) as theirs,

@@ -1,9 +1,11 @@
-"""What etcdctl is asked of both servers: all its commands and their options.
+"""The etcdctl commands that are run against both servers: all commands with all their options.
 
-Names in capitals stand for what differs between the servers: ``$LEASE`` is the lease that the topic
-has granted, ``$LEARNER`` the member that it has added, ``$FOLLOWER`` another than the leader and
-``$PEER`` its peer URL, ``$REV`` the revision, ``$START`` the first one of the topic, ``$FILE`` a
-file, ``$FORM`` the form of the output.
+Variables stand for values that differ between the servers:
+
+- ``$LEASE`` is the lease that the topic has granted, and ``$LEARNER`` the member that it has added.
+- ``$FOLLOWER`` is a member other than the leader, and ``$PEER`` is its peer URL.
+- ``$REV`` is the current revision, and ``$START`` the first revision of the topic.
+- ``$FILE`` is a file, and ``$FORM`` the output format.
 """
 
 from __future__ import annotations
@@ -17,12 +19,12 @@ FORMS = ("simple", "json", "fields", "table")
 
 @dataclass(frozen=True)
 class Line:
-    """A command and what it reads.
+    """One etcdctl command line, with its standard input.
 
-    ``until`` is a text, perhaps in base64, at which to leave a command that never ends.
-    ``at`` says who is asked: the ``next`` member, the ``leader``, or ``all``. ``unordered``: the
-    servers may list things in any order. ``alarm``: an alarm is raised before. ``of``: which
-    etcdctls have the command.
+    ``until`` is the output, possibly in base64, at which to stop a command that never ends. ``at``
+    selects the endpoint: the ``next`` member, the ``leader`` or ``all``. ``unordered`` means that
+    the output may be in any order. With ``alarm``, an alarm is raised first. ``versions`` are the
+    etcdctl versions that have the command.
     """
 
     arguments: str
@@ -158,7 +160,7 @@ USERS = (
     Line("user revoke-role alice bs"),
     Line("user revoke-role alice bs"),
     Line("auth status"),
-    Line("auth enable"),  # makes the role root, and gives it to the user root
+    Line("auth enable"),  # creates the role root and grants it to the user root
     Line(f"auth status {ROOT}"),
     Line(f"put a 1 {ROOT}"),
     Line(f"put a 2 {ALICE}"),
@@ -255,7 +257,7 @@ TOPICS = {
     "locks": LOCKS,
 }
 
-# Commands and options that are not among the above, and why.
+# Commands and options that are not compared, with the reason.
 NOT_COMPARED = {
     "help": "asks no server",
     "options": "asks no server",

@@ -1,20 +1,21 @@
-"""The same requests of users against three members of this server and one real etcd 3.5.1.
+"""The same auth requests against three members of this server and one real etcd 3.5.1.
 
-Every answer must be equal but for cluster and member ids, terms and tokens. Not asked, because
-this server is stricter than etcd 3.5.1, or follows a later etcd, on purpose:
+Every response must be equal except for cluster and member IDs, terms and tokens. These cases are
+left out, because this server is deliberately stricter than etcd 3.5.1 or follows a later etcd:
 
-- AuthStatus while authentication is on: anybody may ask since 3.7.
-- LeaseGrant, LeaseRevoke, LeaseTimeToLive and LeaseLeases without a user: 3.5.1 serves anybody.
-- LeaseTimeToLive and LeaseLeases of keys that the user may not read: 3.5.1 tells them.
-- A put with ``prev_kv`` or a lease inside a transaction: 3.5.1 does not look at either there.
-- Compact: 3.5.1 lets anybody.
-- Nested transactions: 3.5.1 does not look into them.
-- Permissions for no keys: 3.5.1 grants them. RoleGet of root: 3.5.1 shows what was granted to it.
-- A token while authentication is off: 3.5.1 refuses one that it does not know.
-- An update of a permission beside another one for the same key: 3.5.1 may add it twice.
-- The calls of Maintenance and MemberList, whose texts and needs have changed since.
+- AuthStatus while authentication is enabled: since 3.7, any client may call it.
+- LeaseGrant, LeaseRevoke, LeaseTimeToLive and LeaseLeases without a user: 3.5.1 allows them.
+- LeaseTimeToLive and LeaseLeases with keys that the user may not read: 3.5.1 returns the keys.
+- A put with ``prev_kv`` or a lease inside a transaction: 3.5.1 authorizes neither there.
+- Compact: 3.5.1 allows it for any client.
+- Nested transactions: 3.5.1 does not authorize their operations.
+- Permissions for an empty range: 3.5.1 grants them.
+- RoleGet of root: 3.5.1 returns only what was explicitly granted.
+- A token while authentication is disabled: 3.5.1 rejects an unknown one.
+- Updating one of two permissions with the same key: 3.5.1 may add it twice.
+- The Maintenance calls and MemberList, whose messages and required permissions have changed.
 
-``DIFFERENTIAL_SEEDS=1,2,3`` chooses seeds, ``DIFFERENTIAL_REQUESTS=1000`` the number of requests.
+``DIFFERENTIAL_SEEDS=1,2,3`` sets the seeds, ``DIFFERENTIAL_REQUESTS=1000`` the number of requests.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ pytestmark = pytest.mark.process
 
 
 class Requests:
-    """Random requests about few users, roles and keys, so that they meet."""
+    """Generates random requests on only a few users, roles and keys, so that they interact."""
 
     def __init__(self, random: Random) -> None:
         self._random = random
@@ -150,7 +151,7 @@ class Requests:
 
 
 class Tokens:
-    """One token a user for each side: what is granted to one is granted to the other."""
+    """Each user's token on both servers. A login must succeed on both or on neither."""
 
     def __init__(self) -> None:
         self.known: dict[str, tuple[str, str]] = {}
@@ -169,7 +170,7 @@ class Tokens:
         return self.known.get(user, (None, None)) if self.needed else (None, None)
 
     def heed(self, request: Any, answer: Any) -> None:
-        """Note whether tokens are needed from now on."""
+        """Track whether authentication is enabled, so that tokens are needed."""
         if answer[0] in ("AuthEnableResponse", "AuthDisableResponse"):
             self.needed = isinstance(request, rpc.AuthEnableRequest)
 
@@ -186,13 +187,15 @@ FIRST = (
 
 
 def asked_of(request: Any, user: str) -> bool:
-    """Whether 3.5.1 and this server mean the same by the request; see above."""
+    """Return whether 3.5.1 and this server treat the request alike; see the module docstring."""
     leases = (rpc.LeaseGrantRequest, rpc.LeaseRevokeRequest)
     return bool(user) or not isinstance(request, leases)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_users_get_the_same_answers_from_both(seed: int, pair: tuple[Cluster, Cluster]) -> None:
+def test_users_get_the_same_responses_from_both_servers(
+    seed: int, pair: tuple[Cluster, Cluster]
+) -> None:
     random = Random(seed)
     cluster, oracle = pair
     requests, tokens = Requests(random), Tokens()

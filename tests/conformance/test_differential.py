@@ -1,14 +1,14 @@
 """The same random requests against three members of this server and one real etcd 3.5.1.
 
-Every answer must be equal but for cluster and member ids and terms. Differences between etcd's
-versions that touch these requests, and what is done about each:
+Every response must be equal except for cluster and member IDs and terms. These differences between
+etcd versions affect the requests:
 
-- HashKV's ``hash_revision`` exists from 3.6 on: not compared.
-- HashKV at the compact revision itself is refused as compacted by 3.5.1: not asked.
-- A watch that starts at the compact revision misses a delete of exactly that revision in 3.5.1:
-  the history is compared from the revision after it.
+- HashKV's ``hash_revision`` exists only from 3.6 on, so it is not compared.
+- 3.5.1 rejects HashKV at the compact revision as compacted, so that is not requested.
+- In 3.5.1, a watch that starts at the compact revision misses a delete at that revision, so the
+  history is compared from the next revision on.
 
-``DIFFERENTIAL_SEEDS=1,2,3`` chooses seeds, ``DIFFERENTIAL_REQUESTS=1000`` the number of requests.
+``DIFFERENTIAL_SEEDS=1,2,3`` sets the seeds, ``DIFFERENTIAL_REQUESTS=1000`` the number of requests.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.process
 
 
 def history(client: EtcdClient, start: int, end: int) -> list[Any]:
-    """Return every event from ``start`` to ``end``, with its predecessor."""
+    """Return every event from ``start`` to ``end``, with its previous key-value pair."""
     events: list[Any] = []
     with client.watch(timeout_s=20.0) as stream:
         created = stream.watch_key(b"\0", b"\0", start_revision=start, prev_kv=True)
@@ -72,7 +72,7 @@ def ask_put(client: EtcdClient) -> int:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_every_answer_equals_etcds(pair: tuple[Cluster, Cluster], seed: int) -> None:
+def test_every_response_matches_etcd(pair: tuple[Cluster, Cluster], seed: int) -> None:
     ours, theirs = pair
     oracle = theirs.members[0].client
     source = RequestSource(seed)
@@ -82,7 +82,7 @@ def test_every_answer_equals_etcds(pair: tuple[Cluster, Cluster], seed: int) -> 
         request = source.next()
         member = spread.choice(ours.members)
         if is_local(request):
-            member.client.revision(timeout_s=10.0)  # a linearizable read brings the member level
+            member.client.revision(timeout_s=10.0)  # a linearizable read makes the member catch up
         expected = ask(oracle, request)
         answer = ask(member.client, request)
         assert comparable(request, answer) == comparable(request, expected), (

@@ -1,4 +1,4 @@
-"""What docs/etcd.md says of differences, where no other test compares the two servers."""
+"""The differences that docs/etcd.md describes and that no other test covers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.process
 PAGE = (REPOSITORY / "docs" / "etcd.md").read_text()
 QUOTA_BYTES = 1_000_000
 VALUE_BYTES = 100_000
-MOST_PUTS = 2000  # etcd counts what it has written every 100 ms, however much more came meanwhile
+MOST_PUTS = 2000  # etcd updates its size only every 100 ms, so it can overshoot the quota
 
 
 @pytest.fixture(params=["here", "etcd"])
@@ -34,7 +34,9 @@ def alarms(client: EtcdClient) -> list[rpc.AlarmMember]:
     return list(client.call(rpc.AlarmRequest()).alarms)
 
 
-def test_a_full_store_is_emptied_as_etcds_manual_says(product: Product, tmp_path: Path) -> None:
+def test_a_full_store_recovers_as_the_etcd_manual_describes(
+    product: Product, tmp_path: Path
+) -> None:
     options = Options(extra=(f"--quota-backend-bytes={QUOTA_BYTES}",))
     with Cluster(product, 1, options=options, directory=tmp_path) as cluster:
         client = cluster.start().members[0].client
@@ -57,7 +59,7 @@ def test_a_full_store_is_emptied_as_etcds_manual_says(product: Product, tmp_path
         client.put(b"k", b"")
 
 
-def test_the_version_and_the_least_limit_are_those_of_the_page(tmp_path: Path) -> None:
+def test_the_version_and_the_minimum_request_limit_match_the_page(tmp_path: Path) -> None:
     assert f"Clients see etcd {SERVER_VERSION}" in PAGE
     assert "at least 1024" in PAGE
     options = Options(extra=("--max-request-bytes=1023",))

@@ -1,4 +1,4 @@
-"""Unmodified etcdctl 3.5.1 against each of three members: what has no fixed output."""
+"""Unmodified etcdctl 3.5.1 against each of three members, for commands without fixed output."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.kit.products import Etcd, etcd_binary, under_test
 
 pytestmark = pytest.mark.process
 
-CHECK_TIMEOUT_S = 150.0  # the one of performance writes for a minute
+CHECK_TIMEOUT_S = 150.0  # `check perf` writes for a minute
 
 
 @pytest.fixture(scope="module")
@@ -76,7 +76,7 @@ def test_endpoint_status_agrees_on_the_leader(cluster: Cluster, endpoint: str) -
         assert status["Status"]["raftIndex"] >= status["Status"]["raftAppliedIndex"] > 0
 
 
-def test_endpoint_health_says_healthy(cluster: Cluster, endpoint: str) -> None:
+def test_endpoint_health_reports_healthy(cluster: Cluster, endpoint: str) -> None:
     found = etcdctl_json(endpoint, "endpoint", "health", "--cluster")
     assert [member["health"] for member in found] == [True] * len(cluster.members)
     code, out, err = etcdctl(endpoint, "endpoint", "health")
@@ -115,8 +115,8 @@ def test_a_mirror_follows_in_both_directions(cluster: Cluster) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("check", ["perf", "datascale"])
-def test_etcds_own_checks_come_to_their_end(cluster: Cluster, check: str) -> None:
-    """Whether they pass is a matter of the machine and of what else runs on it."""
+def test_etcdctl_check_runs_to_completion(cluster: Cluster, check: str) -> None:
+    """Whether a check passes depends on the machine and its load, so that is not asserted."""
     command = [etcd_binary("etcdctl"), f"--endpoints={cluster.endpoints[0]}", "check", check]
     done = run([*command, "--load=s", "--auto-compact", "--auto-defrag"], CHECK_TIMEOUT_S)
     told = done.stdout + done.stderr

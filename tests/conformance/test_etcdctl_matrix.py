@@ -1,7 +1,8 @@
-"""Every command of the unmodified etcdctls, in every form of output, on ours and on their etcd.
+"""Every command of each unmodified etcdctl, in every output format, on this server and on etcd.
 
-Both sides are three members and get the same commands in the same order, so every output must be
-equal, revisions and hashes included. Ours are asked in turn, whoever leads.
+Both clusters have three members and get the same commands in the same order, so every output must
+be equal, including revisions and hashes. Commands go to this server's members round robin,
+regardless of which one leads.
 """
 
 from __future__ import annotations
@@ -34,24 +35,24 @@ from tests.kit.requirements import not_applicable, real_etcd, requires
 pytestmark = pytest.mark.process
 
 Output = tuple[int, str, str]
-# Answered from what the asked member knows, which may be a moment old.
+# Served from the member's local state, which may be slightly stale.
 LOCAL = re.compile(r"endpoint|lease list|lease timetolive|--consistency=s")
 MASKS = [
     (re.compile(r"memberID:\d+|\b[0-9a-f]{14,16}\b|\b\d{17,20}\b"), "ID"),
     (re.compile(r'("ttl":|"TTL" : )\d+'), r"\1_"),
     (re.compile(r"\b\d[\d.]*((ms|µs|s| kB| MB)\b|%)"), "_"),
-    (re.compile(r"(alarm:[A-Z]+) *"), r"\1"),  # 3.7 ends it without a blank
+    (re.compile(r"(alarm:[A-Z]+) *"), r"\1"),  # 3.7 has no trailing space
     (re.compile(r'"ts":[\d.]+|"(path|took)":"[^"]*"'), "_"),
     (re.compile(r"\b3\.\d\.\d+\b"), "VERSION"),
     (re.compile(r'("(raft|db|Raft|DB)\w+" ?: ?)\d+'), r"\1_"),
     (re.compile(r"((?:true|false)[ ,|│]+)\d+([ ,|│]+)\d+([ ,|│]+)\d+(?=[ ,|│])"), r"\1_\2_\3_"),
-    (re.compile(r" {2,}"), " "),  # of tables, whose columns are as wide as what was masked
+    (re.compile(r" {2,}"), " "),  # table columns are as wide as the masked values were
     (re.compile(r"([-─]){2,}"), r"\1"),
 ]
 
 
 class Side:
-    """Three members of one product and what the names in the commands mean there."""
+    """Three members of one product, and the values of the commands' variables there."""
 
     def __init__(self, cluster: Cluster, file: Path, version: EtcdVersion) -> None:
         self.cluster = cluster
@@ -61,16 +62,16 @@ class Side:
         self._version = version
 
     def begin(self, form: str) -> None:
-        """Note where a topic begins."""
+        """Record the output format and the first revision of a topic."""
         self._names |= {"FORM": form, "START": str(self._client.revision() + 1)}
 
     def end(self) -> None:
-        """Take back what commands that were left behind hold."""
+        """Revoke the leases that stopped commands left behind."""
         for lease in self._client.leases():
             self._client.revoke(lease)
 
     def run(self, line: Line, form: str) -> Output:
-        """Run a command; return its exit code and outputs without what differs between servers."""
+        """Run a command, and return its exit code and output with server-specific values masked."""
         if line.alarm:
             raised = rpc.AlarmRequest.ACTIVATE
             member = self._client.status().header.member_id
@@ -89,7 +90,7 @@ class Side:
         return done[0], out, err
 
     def _look(self, line: Line) -> None:
-        """Find out what the command's names mean now; what is gone keeps its last meaning."""
+        """Update the variables that the command uses. A removed object keeps its last value."""
         if "$REV" in line.arguments:
             self._names["REV"] = str(self._client.revision())
         if "$LEASE" in line.arguments:
@@ -108,7 +109,7 @@ class Side:
     def _endpoint(self, line: Line) -> str:
         if line.at == "all":
             return ",".join(self.cluster.endpoints)
-        # Followers of etcd 3.5.1 leave the ranges of a transaction out whose later part fails.
+        # Followers of etcd 3.5.1 skip the ranges of a transaction whose later part fails.
         has_that = self.cluster.product.name == "etcd" and self._version == OLDER
         if line.at == "leader" or has_that:
             return self.cluster.wait_leader().address.client
@@ -128,7 +129,7 @@ def _shown(text: str, line: Line) -> str:
 
 @pytest.fixture(scope="module", params=VERSIONS)
 def version(request: pytest.FixtureRequest) -> EtcdVersion:
-    """Of etcd and its etcdctl."""
+    """The version of etcd and its etcdctl."""
     requires(real_etcd(request.param))
     found: EtcdVersion = request.param
     return found
@@ -152,14 +153,14 @@ def sides(
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("topic", TOPICS)
-def test_a_command_prints_what_it_prints_of_etcd(
+def test_a_command_prints_the_same_as_against_etcd(
     sides: tuple[Side, Side],
     version: EtcdVersion,
     topic: str,
     form: str,
     request: pytest.FixtureRequest,
 ) -> None:
-    # Both etcdctls print what JSON shows, each in its way.
+    # The other formats show the same data as JSON.
     if version == OLDER and form != "json" and not request.config.getoption("--long"):
         not_applicable("only --long compares this output format of the older etcdctl")
     for side in sides:
@@ -190,7 +191,7 @@ def test_a_command_prints_what_it_prints_of_etcd(
 
 
 def _commands_of_3_5() -> set[str]:
-    """Return every command of etcdctl, and every option of each behind its command."""
+    """Return every command of etcdctl 3.5, and each of its options as "command --option"."""
     listed = etcdctl_ok("", "--help").partition("COMMANDS:")[2].partition("OPTIONS:")[0]
     names = re.findall(r"^\t(\w[\w -]*)\t", listed, re.MULTILINE)
     found = set(names)
@@ -201,7 +202,7 @@ def _commands_of_3_5() -> set[str]:
 
 
 def _commands_since_3_6(*above: str) -> set[str]:
-    """Return the same of a later etcdctl, whose commands tell of those below them."""
+    """Return the commands and options of a later etcdctl, whose help lists subcommands by level."""
     _, about, _ = etcdctl("", *above, "--help", version=NEWER)
     sections = re.split(r"^(?=\w)", about, flags=re.MULTILINE)
     listed = "".join(one for one in sections if re.match(r"[\w -]+ommands:?\n", one))

@@ -1,25 +1,25 @@
-"""The same HTTP requests to this server's JSON gateway and to those of the real etcds.
+"""The same HTTP requests against this server's JSON gateway and those of the real etcds.
 
-Status and JSON must be equal. With 3.5.1 byte for byte once ids and terms are gone: scripts cut
-values out of the text. 3.7 itself puts spaces between tokens, in one build and not in the next.
-Errors have the fields of both: ``error`` of 3.5, which 3.7 leaves out.
+The status and the JSON must be equal. For 3.5.1 the bytes must be equal once IDs and terms are
+removed, because scripts cut values out of the text. In 3.7, the spaces between tokens vary from
+build to build. Errors have the fields of both versions, including 3.5's ``error``.
 
-As 3.7, and not as 3.5.1:
+This server follows 3.7 rather than 3.5.1 in these cases:
 
-- Status has storageVersion, dbSizeQuota and downgradeInfo, HashKV has a path of its own.
-- URL-safe and unpadded base64, and integral numbers written as fractions, are taken.
-- Unknown paths and wrong methods are answered in JSON, methods with 501.
+- Status has storageVersion, dbSizeQuota and downgradeInfo, and HashKV has its own path.
+- URL-safe and unpadded base64, and integers written as fractions, are accepted.
+- Unknown paths and wrong methods get a JSON response; wrong methods get status 501.
 
-As 3.5.1, and not as 3.7, so that no request loses its meaning:
+It follows 3.5.1 rather than 3.7 in these cases, so that no request changes its meaning:
 
-- ``null`` stands for a message without fields (3.7: malformed).
-- A name that no enum has is malformed (3.7: passed over).
+- ``null`` stands for an empty message (3.7: malformed).
+- An unknown enum name is malformed (3.7: ignored).
 
-Two answers are better than both on purpose: a stream whose first request is malformed is the
-client's mistake (400; 3.5.1: 500, 3.7: nothing is said), and one whose later request is malformed
-ends with an error line (nothing is said).
+Two responses deliberately improve on both. A stream whose first request is malformed gets status
+400 (3.5.1: 500; 3.7: no response). A stream with a later malformed request ends with an error line
+(etcd: no response).
 
-One change of membership that fails is asked only: 3.5.1 does not answer the next for many seconds.
+Only one failing membership change is sent, because 3.5.1 stalls on the next for many seconds.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def without_identity(text: str) -> str:
 
 
 def in_order(answer: Answer) -> Answer:
-    """Return the answer with its alarms sorted: etcd lists them as its map happens to."""
+    """Return the response with its alarms sorted, because etcd lists them in map order."""
     status, content_type, text = answer
     alarms = iter(sorted(ALARM.findall(text)))
     return status, content_type, ALARM.sub(lambda _: next(alarms), text)
@@ -95,16 +95,16 @@ class Clients:
         yield self.theirs
 
     def both(self, path: str, body: str = "", method: str = "POST", **headers: str) -> list[Answer]:
-        """Return what each answers, in a form that must be equal."""
+        """Send a request to both servers, and return the responses in a comparable form."""
         answers = [in_order(client.ask(path, body, method, **headers)) for client in self]
         if self.version == OLDER:
             return answers
-        # Of an answer without a body 3.7 does not say what kind it is.
+        # 3.7 sends no content type for a response without a body.
         return [(status, kind * bool(text), fields_of(text)) for status, kind, text in answers]
 
 
 def fields_of(text: str) -> list[Any]:
-    """Return each line's JSON, of errors what 3.7 tells; a line that is none as it is."""
+    """Parse each line as JSON, keeping only 3.7's error fields. Other lines are unchanged."""
     found: list[Any] = []
     for line in text.splitlines():
         try:
@@ -143,7 +143,7 @@ FAILED_TXN = (
     '"failure":[{"request_delete_range":{"key":"eA==","prev_kv":true}}]}'
 )
 
-# In this order on one store: later ones see what earlier ones did.
+# Sent in this order to one store, so later requests see the effects of earlier ones.
 REQUESTS = [
     ("kv/put", '{"key":"Zm9v","value":"YmFy"}'),
     ("kv/put", '{"key":"Zm9v","value":"YmF6","prevKv":true}'),
@@ -227,7 +227,7 @@ REQUESTS = [
 ]
 
 
-def test_every_answer_is_etcds(clients: Clients) -> None:
+def test_every_gateway_response_matches_etcd(clients: Clients) -> None:
     for number, (path, body) in enumerate(REQUESTS):
         if clients.version != OLDER and "null" in body:
             continue
@@ -235,7 +235,7 @@ def test_every_answer_is_etcds(clients: Clients) -> None:
         assert found == expected, (number, path, body)
 
 
-# Refused by both; the words are those of the parser.
+# Both servers reject these, each with its own parser's message.
 MALFORMED = [
     "{",
     "[]",
@@ -254,7 +254,7 @@ MALFORMED = [
 ]
 
 
-def test_what_etcd_takes_for_malformed_is_malformed(
+def test_requests_that_etcd_rejects_as_malformed_are_rejected(
     clients: Clients,
 ) -> None:
     for body in MALFORMED:
@@ -269,7 +269,7 @@ def test_what_etcd_takes_for_malformed_is_malformed(
         assert found[0] == found[1], body
 
 
-# Statuses here, with 3.5.1 and with 3.7.3.
+# The statuses of this server, 3.5.1 and 3.7.3.
 READ_IN_TWO_WAYS = [
     ("kv/range", '{"key":"Zm9v","sort_order":"UPWARD"}', 400, 400, 200),
     ("kv/range", '{"key":"Zm9v","sort_order":"1"}', 400, 400, 200),
@@ -279,13 +279,13 @@ READ_IN_TWO_WAYS = [
 ]
 
 
-def test_what_the_two_etcds_read_in_two_ways_keeps_its_meaning(clients: Clients) -> None:
+def test_requests_on_which_the_etcd_versions_disagree_keep_their_meaning(clients: Clients) -> None:
     for path, body, here, older, newer in READ_IN_TWO_WAYS:
         found = [client.ask(f"/v3/{path}", body)[0] for client in clients]
         assert found == [here, older if clients.version == OLDER else newer], body
 
 
-def test_methods_prefixes_and_timeouts_are_etcds(clients: Clients) -> None:
+def test_methods_prefixes_and_timeouts_match_etcd(clients: Clients) -> None:
     asked: list[tuple[str, str, str, dict[str, str]]] = [
         ("OPTIONS", "/v3/kv/range", "", {}),
         ("POST", "/v3beta/kv/range", '{"key":"YQ=="}', {}),
@@ -316,7 +316,7 @@ def test_methods_prefixes_and_timeouts_are_etcds(clients: Clients) -> None:
         assert found == expected, (method, path, headers)
 
 
-def test_the_headers_that_browsers_and_scripts_read_are_etcds(
+def test_the_headers_that_browsers_and_scripts_read_match_etcd(
     clients: Clients,
 ) -> None:
     names = [
@@ -326,7 +326,7 @@ def test_the_headers_that_browsers_and_scripts_read_are_etcds(
         "grpc-metadata-content-type",
         "x-content-type-options",
     ]
-    # Of paths below /v3/ that it does not know 3.5.1 tells in plain text.
+    # 3.5.1 responds in plain text for unknown paths below /v3/.
     for path in ("/v3/kv/range", "/health", *["/v3/nothing"] * (clients.version != OLDER)):
         found = []
         for client in clients:
@@ -337,7 +337,7 @@ def test_the_headers_that_browsers_and_scripts_read_are_etcds(
 
 
 def lines_of(response: http.client.HTTPResponse, count: int) -> list[Any]:
-    """Read lines of a stream that does not end."""
+    """Read ``count`` lines of an endless stream."""
     lines = [response.readline().decode() for _ in range(count)]
     assert all(line.endswith("\n") for line in lines)
     return fields_of("".join(lines))
@@ -354,7 +354,7 @@ def lines_of(response: http.client.HTTPResponse, count: int) -> list[Any]:
         ('{"create_request":{"key":"YQ=="}}{"progress_request":{}}', 2),
     ],
 )
-def test_a_watch_says_what_etcds_says(clients: Clients, requests: str, count: int) -> None:
+def test_watch_responses_match_etcd(clients: Clients, requests: str, count: int) -> None:
     answers = []
     for client in clients:
         for value in ("eA==", "eQ==", "eg=="):
@@ -365,13 +365,13 @@ def test_a_watch_says_what_etcds_says(clients: Clients, requests: str, count: in
         response = client.send("/v3/watch", requests.replace("SECOND", str(newest - 2)))
         assert (response.status, response.getheader("transfer-encoding")) == (200, "chunked")
         answers.append(lines_of(response, count))
-        client.close()  # and be connected anew
-    if "progress" in requests:  # 3.7 may answer that first
+        client.close()  # the next request reconnects
+    if "progress" in requests:  # 3.7 may respond to that request first
         answers = [sorted(answer, key=str) for answer in answers]
     assert answers[0] == answers[1]
 
 
-def test_a_watch_with_a_deadline_ends_as_etcds(clients: Clients) -> None:
+def test_a_watch_with_a_deadline_ends_as_in_etcd(clients: Clients) -> None:
     ends = []
     for client in clients:
         response = client.send(
@@ -383,12 +383,12 @@ def test_a_watch_with_a_deadline_ends_as_etcds(clients: Clients) -> None:
     ours, theirs = ends
     assert ours["message"] == theirs["message"]
     assert set(theirs) <= set(ours)
-    if under_test().name != "etcd":  # 3.5.1 itself now and then answers UNKNOWN instead
-        # 3.6 calls grpc_code code.
+    if under_test().name != "etcd":  # 3.5.1 itself sometimes returns UNKNOWN instead
+        # 3.6 renamed grpc_code to code.
         assert (ours["grpc_code"], ours["code"], ours["http_code"]) == (4, 4, 504)
 
 
-def test_a_snapshot_comes_in_lines_and_its_digest_last(
+def test_a_snapshot_streams_in_lines_with_its_digest_last(
     clients: Clients,
 ) -> None:
     for client in clients:
@@ -405,7 +405,7 @@ def test_a_snapshot_comes_in_lines_and_its_digest_last(
 
 
 def test_hashes_have_the_paths_of_3_6(clients: Clients) -> None:
-    ours, _theirs = clients  # 3.5.1 answers HashKV at the path of Hash
+    ours, _theirs = clients  # 3.5.1 serves HashKV at the path of Hash
     if under_test().name != "etcd":
         of_keys = json.loads(ours.ask("/v3/maintenance/hashkv", '{"revision":"0"}')[2])
         of_everything = json.loads(ours.ask("/v3/maintenance/hash", "{}")[2])

@@ -1,8 +1,8 @@
-"""Locks and elections while authentication is on: who may do what, here and at the real etcd 3.5.1.
+"""Authorization of locks and elections, compared with the real etcd 3.5.1.
 
-Every answer must be equal but two. An observer who may not read is told why (etcd ends its stream
-well). A waiter who passes its deadline takes its key back (etcd tries to without saying who asks,
-and leaves it).
+Every response must be equal, with two exceptions. An observer without read permission gets an
+error, whereas etcd ends its stream normally. A waiter whose deadline passes has its key deleted,
+whereas etcd attempts the delete without the user's credentials and leaves the key.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ AUTH = "/etcdserverpb.Auth/"
 USERS = {"root": "secret", "worker": "password"}
 LEASES = {"": 31, "nonsense": 32, "worker": 33, "root": 34}
 WAITER = 35
-# The worker may do everything below mine/, look at seen/, and nothing else.
+# The worker may read and write below mine/, read below seen/, and nothing else.
 NAMES = (b"mine", b"seen", b"other")
 LONG_AGO = 1
 
@@ -36,7 +36,7 @@ def ask(client: EtcdClient, method: str, request: Any) -> bytes:
 
 
 def set_up(client: EtcdClient) -> dict[str, str]:
-    """Turn authentication on; return a token for each kind of caller."""
+    """Enable authentication, and return a token for each kind of caller."""
     for lease in (*LEASES.values(), WAITER):
         client.grant(600, lease)
     for name, password in USERS.items():
@@ -88,7 +88,7 @@ def outcome(call: Callable[[], Any]) -> str:
 
 
 def outcomes(side: Side, caller: str) -> list[str]:
-    """Return what each call answers to one caller, for each name."""
+    """Return the result of each call for one caller and each name."""
     address, tokens = side
     lease, found = LEASES[caller], []
     with LockClient(address, tokens[caller]) as client:
@@ -109,7 +109,9 @@ def outcomes(side: Side, caller: str) -> list[str]:
 
 
 @pytest.mark.parametrize("caller", LEASES)
-def test_every_caller_is_answered_as_by_etcd(sides: tuple[Side, Side], caller: str) -> None:
+def test_every_caller_gets_the_same_responses_as_from_etcd(
+    sides: tuple[Side, Side], caller: str
+) -> None:
     ours, theirs = sides
     expected = outcomes(theirs, caller)
     assert outcomes(ours, caller) == expected
@@ -119,7 +121,9 @@ def test_every_caller_is_answered_as_by_etcd(sides: tuple[Side, Side], caller: s
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_an_observer_who_may_not_read_is_told_so(sides: tuple[Side, Side], name: bytes) -> None:
+def test_an_observer_without_read_permission_gets_an_error(
+    sides: tuple[Side, Side], name: bytes
+) -> None:
     (address, tokens), _ = sides
     with LockClient(address, tokens["root"]) as root:
         leader = root.campaign(name, LEASES["root"], b"value").leader
@@ -134,7 +138,9 @@ def test_an_observer_who_may_not_read_is_told_so(sides: tuple[Side, Side], name:
         root.resign(leader)
 
 
-def test_a_waiter_takes_its_key_back_with_its_own_rights(sides: tuple[Side, Side]) -> None:
+def test_a_timed_out_waiter_deletes_its_key_with_its_own_permissions(
+    sides: tuple[Side, Side],
+) -> None:
     (address, tokens), _ = sides
     with LockClient(address, tokens["worker"]) as worker:
         key = worker.lock(b"mine", LEASES["worker"]).key

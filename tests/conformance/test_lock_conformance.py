@@ -1,7 +1,7 @@
-"""The same calls of the lock, election and health services here and at the real etcd 3.5.1.
+"""The lock, election and health services, compared with the real etcds.
 
-Answers must be equal, revisions included, once ids and terms are gone: over gRPC on each of three
-members, and as JSON byte for byte.
+Responses must be equal, including revisions, once IDs and terms are removed. They are compared over
+gRPC on each of three members, and as JSON.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def leader_key(name: bytes, revision: int, lease: int = LEASE) -> election.Leade
 
 
 def answer(client: EtcdClient, path: str, request: Message, response: Any) -> str:
-    """Return what the member says, or how it refuses, without its identity and time."""
+    """Return the member's response without its IDs and term, or its error."""
     try:
         found = response.FromString(client.raw(path, request.SerializeToString()))
     except Refused as refused:
@@ -133,7 +133,7 @@ def calls_of(name: bytes, first: int) -> list[Asked]:
 
 
 @pytest.mark.parametrize("number", range(3))
-def test_every_answer_is_etcds(clusters: tuple[Cluster, Cluster], number: int) -> None:
+def test_every_grpc_response_matches_etcd(clusters: tuple[Cluster, Cluster], number: int) -> None:
     ours, theirs = (cluster.members for cluster in clusters)
     oracle = theirs[0].client
     first = oracle.revision() + 1
@@ -174,7 +174,7 @@ def json_calls(first: int) -> list[tuple[str, str]]:
     ]
 
 
-def test_every_answer_in_json_is_etcds(clusters: tuple[Cluster, Cluster]) -> None:
+def test_every_json_response_matches_etcd(clusters: tuple[Cluster, Cluster]) -> None:
     ours, theirs = (HttpClient(cluster.members[-1].address.client) for cluster in clusters)
     product = clusters[1].product
     assert isinstance(product, Etcd)
@@ -183,7 +183,7 @@ def test_every_answer_in_json_is_etcds(clusters: tuple[Cluster, Cluster]) -> Non
     malformed = 400
     for path, body in json_calls(first):
         found, expected = clients.both(f"/v3/{path}", body)
-        if expected[0] == malformed:  # the words are those of the parser
+        if expected[0] == malformed:  # each parser has its own message
             assert found[:2] == expected[:2]
         else:
             assert found == expected, (path, body)
@@ -191,7 +191,7 @@ def test_every_answer_in_json_is_etcds(clusters: tuple[Cluster, Cluster]) -> Non
     theirs.close()
 
 
-def test_an_observer_is_told_in_json_what_etcd_tells(clusters: tuple[Cluster, Cluster]) -> None:
+def test_json_observe_responses_match_etcd(clusters: tuple[Cluster, Cluster]) -> None:
     told = []
     for cluster in clusters:
         member = cluster.members[-1]
@@ -215,7 +215,7 @@ def test_an_observer_is_told_in_json_what_etcd_tells(clusters: tuple[Cluster, Cl
     assert values == ["b25l", "dHdv"]
 
 
-def test_the_status_is_watched_as_etcds(clusters: tuple[Cluster, Cluster]) -> None:
+def test_the_health_watch_matches_etcd(clusters: tuple[Cluster, Cluster]) -> None:
     for service in ("", "etcdserverpb.KV"):
         seen = []
         for cluster in clusters:

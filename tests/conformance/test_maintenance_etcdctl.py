@@ -1,4 +1,4 @@
-"""etcdctl 3.5.1 maintains three members of ours as it maintains a real etcd, in the same words."""
+"""The maintenance commands of etcdctl 3.5.1 give the same output here as on a real etcd."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def masked(done: tuple[int, str, str]) -> tuple[int, str, str]:
 
 
 class Two:
-    """One member of ours and the real etcd, given the same commands."""
+    """Runs the same commands against one member of this server and against the real etcd."""
 
     def __init__(self, ours: Cluster, theirs: Cluster, member: str) -> None:
         self.ours = ours[member].address.client
         self.theirs = theirs.members[0].address.client
 
     def same(self, *arguments: str, stdin: str = "") -> int:
-        """Require equal results of both; return the exit code."""
+        """Assert that both servers give the same result, and return the exit code."""
         found, expected = (
             masked(etcdctl(endpoint, *arguments, stdin=stdin))
             for endpoint in (self.ours, self.theirs)
@@ -54,7 +54,7 @@ class Two:
 
 
 def fill(endpoint: str) -> int:
-    """Put until the quota refuses it; return how many puts were taken."""
+    """Put until the quota is exceeded, and return the number of successful puts."""
     for number in range(100):
         code, _, err = etcdctl(endpoint, "put", f"k{number:03}", VALUE)
         if code:
@@ -72,7 +72,7 @@ def compact_and_defragment(endpoint: str) -> None:
     etcdctl_ok(endpoint, "defrag")
 
 
-def test_a_full_database_is_told_cleaned_and_opened_again(
+def test_a_full_database_raises_an_alarm_and_recovers_after_cleanup(
     clusters: tuple[Cluster, Cluster],
 ) -> None:
     ours, theirs = clusters
@@ -90,13 +90,13 @@ def test_a_full_database_is_told_cleaned_and_opened_again(
     errors = [MEMBER_ID.sub("ID", str(status[0]["Status"]["errors"])) for status in shown]
     assert errors[0] == errors[1] == "['ID alarm:NOSPACE ']"
 
-    # etcd 3.5 refuses a transaction that only deletes as well, 3.6 and we do not.
+    # etcd 3.5 also rejects a transaction that only deletes; 3.6 and this server do not.
     etcdctl_ok(full.ours, "txn", stdin='mod("x") = "0"\n\ndel k000\n\n\n')
     etcdctl_ok(full.ours, "del", "k", "--prefix")
     etcdctl_ok(full.theirs, "del", "k", "--prefix")
     for endpoint in (full.ours, full.theirs):
         compact_and_defragment(endpoint)
-    assert full.same("put", "small", "v") == 1  # until somebody clears the alarm
+    assert full.same("put", "small", "v") == 1  # until the alarm is disarmed
     assert other.same("alarm", "disarm") == 0
     assert other.same("alarm", "disarm") == 0
     assert full.same("alarm", "list") == 0
@@ -140,7 +140,7 @@ def test_leadership_is_moved(clusters: tuple[Cluster, Cluster]) -> None:
     assert ours.wait_leader() is followers[0]
 
 
-def test_a_saved_snapshot_is_whole(clusters: tuple[Cluster, Cluster], tmp_path: Path) -> None:
+def test_a_saved_snapshot_is_complete(clusters: tuple[Cluster, Cluster], tmp_path: Path) -> None:
     ours, theirs = clusters
     for number in range(30):
         etcdctl_ok(ours["n1"].address.client, "put", f"k{number}", "v" * 3000)
@@ -165,7 +165,7 @@ def test_a_saved_snapshot_is_whole(clusters: tuple[Cluster, Cluster], tmp_path: 
     assert saved[:2] == (0, f"Snapshot saved at {their_path}\n")
 
 
-def test_defragmenting_a_cluster_says_what_etcds_says(clusters: tuple[Cluster, Cluster]) -> None:
+def test_defragmenting_a_cluster_prints_the_same_as_etcd(clusters: tuple[Cluster, Cluster]) -> None:
     ours, theirs = clusters
     for member in ours.members:
         assert Two(ours, theirs, member.name).same("defrag") == 0

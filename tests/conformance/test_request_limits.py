@@ -1,4 +1,4 @@
-"""The largest request and the longest transaction are etcd's, to the byte."""
+"""The limits on request size and transaction length match etcd's, to the byte."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.process
 LIMIT_BYTES = 9_000
 OPS = 3
 FLAGS = (f"--max-request-bytes={LIMIT_BYTES}", f"--max-txn-ops={OPS}")
-SLACK_BYTES = 1  # the id that etcd gives a request has nine bytes or ten
+SLACK_BYTES = 1  # the ID that etcd adds to a request takes nine or ten bytes
 
 
 @pytest.fixture(scope="module", params=VERSIONS)
@@ -53,7 +53,9 @@ def outcome(client: EtcdClient, request: object) -> str:
 
 
 @pytest.mark.parametrize("make", [put, txn, delete])
-def test_the_largest_request_is_etcds(clients: tuple[EtcdClient, EtcdClient], make: object) -> None:
+def test_the_request_size_limit_matches_etcd(
+    clients: tuple[EtcdClient, EtcdClient], make: object
+) -> None:
     assert callable(make)
     ours, theirs = clients
     largest = LIMIT_BYTES
@@ -66,12 +68,12 @@ def test_the_largest_request_is_etcds(clients: tuple[EtcdClient, EtcdClient], ma
     assert outcome(ours, make(LIMIT_BYTES)) == too_large
 
 
-def test_reads_have_no_such_limit(clients: tuple[EtcdClient, EtcdClient]) -> None:
+def test_reads_have_no_request_size_limit(clients: tuple[EtcdClient, EtcdClient]) -> None:
     for client in clients:
         assert outcome(client, rpc.RangeRequest(key=bytes(LIMIT_BYTES))) == "done"
 
 
-def test_beyond_what_the_transport_takes_it_refuses(
+def test_the_transport_rejects_requests_far_above_the_limit(
     clients: tuple[EtcdClient, EtcdClient],
 ) -> None:
     for client in clients:
@@ -84,7 +86,7 @@ def ranges(count: int) -> list[rpc.RequestOp]:
 
 
 @pytest.mark.parametrize("count", [OPS, OPS + 1])
-def test_the_longest_transaction_is_etcds(
+def test_the_transaction_length_limit_matches_etcd(
     clients: tuple[EtcdClient, EtcdClient], count: int
 ) -> None:
     ours, theirs = clients

@@ -1,7 +1,7 @@
-"""The same watch conversations with this server and each real etcd: equal responses.
+"""The same watch scenarios on this server and each real etcd must give equal responses.
 
-Compared without ids and terms. Of several watchers on a stream each one's responses are compared in
-order, because etcd promises no order between them.
+IDs and terms are not compared. The responses of each watcher on a stream are compared separately,
+because etcd guarantees no order between watchers.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.kit.requirements import real_etcd, requires
 pytestmark = pytest.mark.process
 
 TIMEOUT_S = 20.0
-END = b"~end"  # outside every interval that a conversation watches: no order between ids
+END = b"~end"  # outside every watched range, because watchers are not ordered among each other
 
 
 @pytest.fixture(params=VERSIONS)
@@ -31,7 +31,7 @@ def etcd_version(request: pytest.FixtureRequest) -> EtcdVersion:
 
 
 class Conversation:
-    """One stream; ``expect`` reads so many responses, ``told`` keeps them by watch id."""
+    """One watch stream. ``expect`` reads responses into ``responses``, by watch ID."""
 
     def __init__(self, client: EtcdClient, stream: Stream, prefix: bytes) -> None:
         self.client = client
@@ -41,7 +41,7 @@ class Conversation:
         self._stream = stream
 
     def create(self, key: bytes, range_end: bytes = b"", *, start: int = 0, **fields: Any) -> None:
-        """Create a watch; ``start`` counts from this conversation's first revision, as 1."""
+        """Create a watch. A ``start`` of 1 is the scenario's first revision."""
         request = rpc.WatchCreateRequest(
             key=self.prefix + key,
             range_end=self.prefix + range_end if range_end else b"",
@@ -69,7 +69,7 @@ class Conversation:
             self.told.setdefault(response.watch_id, []).append(self._comparable(response))
 
     def _comparable(self, response: Any) -> Any:
-        """Return the response with revisions counted from the conversation's first one."""
+        """Return the response with revisions relative to the scenario's first revision."""
         response.ClearField("watch_id")
         base = self.first_revision - 1
         revision = response.header.revision
@@ -179,7 +179,7 @@ CONVERSATIONS: list[Callable[[Conversation], None]] = [
 ]
 
 
-def test_conversations_equal_etcds(pair: tuple[Cluster, Cluster]) -> None:
+def test_watch_scenarios_match_etcd(pair: tuple[Cluster, Cluster]) -> None:
     ours, theirs = pair
     for number, conversation in enumerate(CONVERSATIONS):
         told = []

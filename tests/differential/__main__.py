@@ -51,7 +51,7 @@ def can_start(version: EtcdVersion) -> bool:
 
 
 def compare(given: argparse.Namespace, version: EtcdVersion, minutes: float) -> bool:
-    """Return whether something differs from this etcd that is not meant to."""
+    """Return whether the comparison with this etcd version found an unaccepted difference."""
     print(f"etcd {version}:", flush=True)
     with Servers(version) as servers:
         if given.case is not None:
@@ -86,7 +86,7 @@ def search(given: argparse.Namespace, servers: Servers, minutes: float) -> bool:
 
 
 def keep(finding: Finding, folder: Path | None, version: EtcdVersion) -> None:
-    """Write a finding as a case that --case runs."""
+    """Save a finding as a file that --case can run."""
     if folder is None:
         return
     folder.mkdir(parents=True, exist_ok=True)

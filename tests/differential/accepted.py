@@ -1,4 +1,4 @@
-"""Every difference between this server and the two etcds that is meant, with the reason."""
+"""All intentional differences between this server and the two etcd versions, with their reasons."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from tests.differential.methods import METHODS
 from tests.differential.watches import UNWATCHED
 from tests.kit.products import NEWER, OLDER
 
-# What unary calls say of a message that can not be read, and what streams say.
+# The error prefixes for an unparsable message, in unary calls and in streams.
 MALFORMED = (
     "grpc: error unmarshalling request: ",
     "grpc: failed to unmarshal the received message ",
 )
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
-MISTAKES = (  # for which a transaction does not run
+MISTAKES = (  # errors that prevent a transaction from running
     *("etcdserver: key not found", "etcdserver: requested lease not found", COMPACTED),
     "etcdserver: mvcc: required revision is a future revision",
 )
@@ -47,7 +47,7 @@ def _ended_by_a_wire_type(views: dict[int, dict[str, Any]]) -> bool:
 
 
 def _ended_in_other_words(found: Found) -> bool:
-    """Tell whether streams ended for the parser's reasons and are equal otherwise."""
+    """Return whether the streams differ only in the text of a parse error."""
     views = [
         {number: _without_words(view) for number, view in side.items()}
         for side in (found.ours, found.theirs)
@@ -324,7 +324,7 @@ ACCEPTED: tuple[Accepted, ...] = (
 
 
 def explanation(found: Found) -> Accepted | None:
-    """Return the first accepted difference that covers what was found."""
+    """Return the first accepted difference that explains a mismatch, or None."""
     for one in ACCEPTED:
         if found.version in one.versions and found.step.do in one.calls and one.covers(found):
             return one

@@ -1,4 +1,4 @@
-"""Accepted differences of users and permissions."""
+"""The accepted differences that concern users and permissions."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _nothing_done_by_nobody(found: Found) -> bool:
 
 
 def _unchecked_with_an_alarm(found: Found) -> bool:
-    # An empty name is refused in the words for a caller without one: etcd has not asked who calls.
+    # etcd did not authorize the caller, but rejected an empty name with the same message.
     denied = found.refused(found.ours, "PERMISSION_DENIED", "etcdserver: permission denied")
     empty = found.refused(found.theirs, text="etcdserver: user name is empty")
     return found.alarm and (_only_ours_is_not_allowed(found) or (denied and empty))
@@ -91,7 +91,7 @@ def _upkeep_in_other_words(found: Found) -> bool:
 
 
 def _watch_denied(found: Found) -> bool:
-    """Tell whether both denied it, etcd under the id that was asked for."""
+    """Return whether both servers denied the watch; etcd uses the requested watch ID."""
     return all("PermissionDenied" in str(side) for side in (found.ours, found.theirs)) or (
         "Unauthenticated" in str(found.ours) and "PermissionDenied" in str(found.theirs)
     )

@@ -1,4 +1,4 @@
-"""Answers as plain values: what must be equal on both servers, and where two of them differ."""
+"""Normalization of responses to plain values that must be equal, and their comparison."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from tests.kit.products import OLDER, EtcdVersion
 from tests.kit.requests import Request, comparable
 
 OF_ONE_SERVER = ("cluster_id", "member_id", "raft_term")
-# Facts of one server, of which only the type compares.
+# Server-specific fields, of which only the type is compared.
 SHOWN_ONLY = {
     "Status": {"dbSize", "dbSizeInUse", "leader", "raftIndex", "raftTerm", "raftAppliedIndex"},
     "Hash": {"hash"},
 }
-# Fields that 3.6 has and 3.5.1 has not.
+# Fields that 3.6 has and 3.5.1 lacks.
 SINCE_3_6 = {
     "Status": {"storageVersion", "dbSizeQuota", "downgradeInfo"},
     "HashKV": {"hash_revision"},
 }
-# Lists that etcd keeps in maps.
+# Lists that etcd returns in map order.
 IN_ANY_ORDER = {"LeaseLeases": "leases", "Alarm": "alarms", "Status": "errors"}
-# Ids that servers choose are large; that of a lease which no answer has named is nobody's.
+# Lease IDs that a server chooses are large. One that no response has returned gets a placeholder.
 CHOSEN = 2**48
 NOBODYS = "lease of nobody"
 GIVEN = 2**63 - 1
@@ -37,7 +37,7 @@ VERSIONS = {"Status", "Downgrade"}
 
 
 def plain(message: Message) -> dict[str, Any]:
-    """Return the fields that are set, as values that print well; header ids are left out."""
+    """Return the set fields of a message as printable values, without the header's IDs."""
     found: dict[str, Any] = {}
     for about, value in message.ListFields():
         if about.name in OF_ONE_SERVER:
@@ -60,7 +60,7 @@ def _repeated() -> tuple[type, ...]:
 def compared(
     step: Step, request: Any, answer: Answer, known: Known, version: EtcdVersion
 ) -> dict[str, Any]:
-    """Return an answer as it is to equal that of this etcd: ids by name, free orders canonical."""
+    """Normalize a response for comparison: symbolic IDs, and a canonical order for lists."""
     if isinstance(answer, Refused):
         return _refusal(answer)
     if step.do in ("Range", "Txn", "LeaseTimeToLive", "LeaseLeases"):
@@ -74,7 +74,8 @@ def compared(
     if listed is not None:
         found[listed] = sorted(found.get(listed, []), key=str)
     if step.do == "HashKV" and known.chose:
-        found["hash"] = type(found.get("hash")).__name__  # of stores that name other leases
+        # The hash includes server-chosen lease IDs.
+        found["hash"] = type(found.get("hash")).__name__
     for name in SHOWN_ONLY.get(step.do, ()):
         if name in found:
             found[name] = type(found[name]).__name__
@@ -84,7 +85,7 @@ def compared(
     if step.do in VERSIONS:
         for name in ("version", "storageVersion"):
             found[name] = found.get(name, "").count(".")
-    if "errors" in found:  # 3.7 puts one blank or two between words, in one build and the next
+    if "errors" in found:  # in 3.7, the number of spaces between words varies by build
         found["errors"] = [" ".join(error.split()) for error in found["errors"]]
     if "members" in found:
         found["members"] = bool(found["members"])
@@ -96,7 +97,8 @@ def compared(
 
 
 def _refusal(answer: Refused) -> dict[str, Any]:
-    ours_to_say = answer.code not in ("DEADLINE_EXCEEDED", "CANCELLED")  # else the client's words
+    # These have the client's text.
+    ours_to_say = answer.code not in ("DEADLINE_EXCEEDED", "CANCELLED")
     return {"code": answer.code, "text": answer.text if ours_to_say else ""}
 
 
@@ -123,7 +125,7 @@ def _named(value: Any, known: Known, name: str = "") -> Any:
 
 
 def differences(ours: Any, theirs: Any, path: str = "") -> Iterator[tuple[str, Any, Any]]:
-    """Yield (path, ours, theirs) of each place where two plain values differ."""
+    """Yield (path, ours, theirs) for each position at which two plain values differ."""
     if isinstance(ours, dict) and isinstance(theirs, dict):
         for name in sorted({*ours, *theirs}):
             inner = f"{path}.{name}" if path else str(name)

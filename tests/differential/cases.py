@@ -1,4 +1,4 @@
-"""Sequences that are kept: what was found once, and one for each accepted difference."""
+"""Saved sequences: one for each past finding, and one for each accepted difference."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ FOLDER = Path(__file__).parent / "cases"
 
 
 def found() -> list[tuple[str, list[Step]]]:
-    """Return what each kept finding shows, and its steps."""
+    """Return the description and the steps of each saved finding."""
     cases = json.loads((FOLDER / "found.json").read_text())
     return [(case["shows"], read_steps(case["steps"])) for case in cases]
 
 
 def accepted() -> dict[str, list[Step]]:
-    """Return the steps that meet each accepted difference, by its name."""
+    """Return the steps that reproduce each accepted difference, by its name."""
     cases = json.loads((FOLDER / "accepted.json").read_text())
     return {name: _expanded(steps) for name, steps in cases.items()}
 

@@ -1,4 +1,4 @@
-"""Brings both servers to the same state: an empty store, at the same revision, compacted there."""
+"""Reset of both servers to the same state: an empty store, compacted at the same revision."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ LEASED = frozenset({"LeaseGrant", "Lock", "Campaign", "Proclaim", "Resign"})
 
 
 class CouldNotClean(Exception):
-    """A server can not be brought back; it must be made anew."""
+    """A server cannot be reset, so it must be replaced."""
 
 
 def clean(sides: Sequence[Side], touched: frozenset[str] = frozenset(METHODS)) -> None:
-    """Empty both servers and begin what is known of them anew; raises ``CouldNotClean``.
+    """Empty both servers and reset their observed state. Raises ``ResetFailed``.
 
-    ``touched``: the calls that were made since they were last empty.
+    ``touched`` has the calls that were made since the last reset.
     """
     _each(sides, lambda side: _empty(side, touched))
     newest = _each(sides, _emptied)
@@ -57,7 +57,7 @@ def _empty(side: Side, touched: frozenset[str]) -> None:
     if touched & LEASED:
         _clear_leases(side)
     if "Downgrade" in touched:
-        with suppress(Refused):  # 3.5.1 refuses it when none is under way
+        with suppress(Refused):  # 3.5.1 rejects it if no downgrade is in progress
             side.call("Downgrade", rpc.DowngradeRequest(action=rpc.DowngradeRequest.CANCEL))
 
 
@@ -78,7 +78,7 @@ def _begin(side: Side, touched: frozenset[str]) -> None:
 
 
 def _fill(side: Side, newest: int) -> None:
-    """Make revisions until the store is two after ``newest``, and empty again."""
+    """Advance the store to revision ``newest + 2``, and leave it empty."""
     missing = newest - side.revision()
     if missing > MOST_FILLING:
         raise CouldNotClean(f"{side.name} is {missing} revisions behind")
@@ -97,16 +97,16 @@ def _clear_alarms(side: Side) -> None:
 
 
 def _clear_leases(side: Side) -> None:
-    side.revision(0)  # the list is of the member itself
+    side.revision(0)  # the list is served from local state
     for lease in side.call("LeaseLeases", rpc.LeaseLeasesRequest()).leases:
-        with suppress(Refused):  # it may have ended
+        with suppress(Refused):  # it may have expired
             side.call("LeaseRevoke", rpc.LeaseRevokeRequest(ID=lease.ID))
 
 
 def root_token(side: Side) -> str:
-    """Return a token of the user root, none if authentication is off.
+    """Return a token of the user root, or an empty string if authentication is disabled.
 
-    Raises ``CouldNotClean`` if no password is right.
+    Raises ``ResetFailed`` if none of the known passwords works.
     """
     for password in PASSWORDS:
         request = rpc.AuthenticateRequest(name="root", password=password)
@@ -119,7 +119,7 @@ def root_token(side: Side) -> str:
 
 
 def _clear_users(side: Side) -> None:
-    # First of all: with an alarm raised, 3.5.1 looks at no users any more, but counts them.
+    # Do this first: during an alarm, 3.5.1 skips authorization, but still tracks users.
     token = root_token(side)
     if token:
         side.call("AuthDisable", rpc.AuthDisableRequest(), token=token)

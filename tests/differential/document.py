@@ -1,4 +1,4 @@
-"""``python -m tests.differential.document``: print every difference that the comparison knows."""
+"""``python -m tests.differential.document``: print all known differences from etcd."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ Not compared:
 
 
 def page() -> str:
-    """Return the whole page."""
+    """Return the list of differences as a Markdown page."""
     lines = [HEAD, "## Accepted differences\n"]
     for one in ACCEPTED:
         lines += _entry(one)

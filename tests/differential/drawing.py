@@ -1,7 +1,7 @@
-"""Sequences of requests, valid and not, for every field of every call: hypothesis's strategies.
+"""Hypothesis strategies for sequences of valid and invalid requests, for every call and field.
 
-Fields come from the messages' descriptors, so none is forgotten; their values from the tables here.
-Most requests are sound, because a refused one changes nothing and shows little.
+The fields come from the protobuf descriptors, so none is missed, and their values come from the
+tables here. Most requests are valid, because a rejected request changes nothing and reveals little.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ BY_FIELD: dict[str, Strategy] = {
     "etcdserverpb.WatchCreateRequest.watch_id": st.sampled_from([0, 0, 1, 2, 5, -3, BIG]),
     "etcdserverpb.WatchCancelRequest.watch_id": st.sampled_from([0, 1, 2, 5, 77, -1]),
     "etcdserverpb.AlarmRequest.memberID": st.sampled_from(["member", "member", 0, 99]),
-    # etcd 3.5.1 does not survive a negative target, nor an action that it does not know.
-    "etcdserverpb.AlarmRequest.alarm": st.sampled_from([0, 1, 2]),  # another one ends etcd
+    # etcd 3.5.1 crashes on a negative sort target or an unknown action.
+    "etcdserverpb.AlarmRequest.alarm": st.sampled_from([0, 1, 2]),  # other values crash etcd
     "etcdserverpb.RangeRequest.sort_target": st.sampled_from([0, 1, 2, 3, 4] * 4 + [17]),
     "etcdserverpb.AlarmRequest.action": st.sampled_from([0, 1, 2]),
     "etcdserverpb.MoveLeaderRequest.targetID": st.sampled_from([0, 99, BIG]),
@@ -68,7 +68,7 @@ BY_NAME: dict[str, Strategy] = {
     "hashedPassword": st.sampled_from(["", "no base64"]),
 }
 REVISION_FIELDS = {"revision", "start_revision"}
-# Without these a request says nothing; others are left out more often than not.
+# A request is meaningless without these fields. Other fields are usually omitted.
 NEEDED: dict[str, tuple[str, ...]] = {
     "etcdserverpb.RangeRequest": ("key",),
     "etcdserverpb.PutRequest": ("key", "value"),
@@ -101,7 +101,7 @@ NEEDED: dict[str, tuple[str, ...]] = {
 }
 MOST_OPERATIONS = 4
 MOST_OTHER_FIELDS = 3
-DEPTH = 2  # of transactions
+DEPTH = 2  # of nested transactions
 
 
 def value_of(about: FieldDescriptor, depth: int) -> Strategy:
@@ -132,7 +132,7 @@ def value_of(about: FieldDescriptor, depth: int) -> Strategy:
 
 @st.composite
 def message(draw: st.DrawFn, about: Descriptor, depth: int = DEPTH) -> dict[str, Any]:
-    """Draw a message: what it needs, and a few of its other fields; one field of a oneof."""
+    """Draw a message with its required fields, a few optional ones, and one field per oneof."""
     needed = NEEDED.get(about.full_name, ())
     spec: dict[str, Any] = {}
     chosen = [about.fields_by_name[name] for name in needed]
@@ -177,14 +177,14 @@ OFTEN = {
     "Lock": 2,
     "Campaign": 2,
 }
-# What a malformed or newer client might put behind a message.
+# Bytes that a faulty or newer client might append to a message.
 SUFFIXES = ["", "f8ff0301", "ff", "0a05", "08", "0a0161", "0d00000000", "000000"]
 METADATA: list[dict[str, str]] = [{"hasleader": "true"}, {"client-api-version": "3.5"}, {}]
 
 
 @st.composite
 def step(draw: st.DrawFn, calls: list[str], members: int, *, users: bool = False) -> Step:
-    """Draw one step: any of ``calls``, asked of any of ``members``."""
+    """Draw one step: one of ``calls``, sent to one of ``members`` members."""
     do = draw(st.sampled_from(calls))
     fields: dict[str, Any] = {}
     rare = draw(st.integers(0, 60))
@@ -201,7 +201,7 @@ def step(draw: st.DrawFn, calls: list[str], members: int, *, users: bool = False
     return Step(do, spec, at, **fields)
 
 
-# Two users and a role; only root and alice have passwords, and alice may do little.
+# Two users with passwords, root and alice. alice's role has few permissions.
 SETTING = (
     Step("UserAdd", {"name": "root", "password": "one"}),
     Step("UserGrantRole", {"user": "root", "role": "root"}),
@@ -220,7 +220,7 @@ OF_USERS = METHODS_OF["Auth"]
 
 
 def _paragraphs(one: Strategy) -> Strategy:
-    """Return lists of steps in lists, so that shrinking can drop many at once."""
+    """Return a strategy that draws steps in groups, so that shrinking can drop many at once."""
     return st.lists(st.lists(one, min_size=1, max_size=12), min_size=1, max_size=8).map(
         lambda found: [one for several in found for one in several]
     )
@@ -231,7 +231,7 @@ def _weighted(calls: list[str]) -> list[str]:
 
 
 def sequences(calls: list[str], members: int) -> st.SearchStrategy[list[Step]]:
-    """Return sequences of steps; some begin with users and are asked by them."""
+    """Return a strategy for sequences of steps. Some first create users and then run as them."""
     anybody = _paragraphs(step(_weighted(calls), members))
     if "Authenticate" not in calls:
         return anybody

@@ -1,4 +1,4 @@
-"""What the table of accepted differences is made of."""
+"""The types for the table of accepted differences."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from tests.kit.products import OLDER, VERSIONS, EtcdVersion
 
 @dataclass(frozen=True)
 class Found:
-    """One step that the two servers answered differently, as plain values.
+    """One step to which the two servers responded differently, with both responses as plain values.
 
-    ``waits``: a watcher waits for a revision that is still to come. ``alarm``: one was raised.
-    ``users``: authentication is on. ``version``: which etcd it was.
+    ``has_future_watcher`` means that a watcher waits for a future revision. ``version`` is that of
+    etcd.
     """
 
     step: Step
@@ -27,7 +27,7 @@ class Found:
     version: EtcdVersion = OLDER
 
     def refused(self, side: Any, code: str = "", text: str = "") -> bool:
-        """Tell whether an answer is an error of this code that contains this text."""
+        """Return whether a response is an error with this code whose message contains ``text``."""
         return (
             isinstance(side, dict)
             and "code" in side
@@ -38,10 +38,10 @@ class Found:
 
 @dataclass(frozen=True)
 class Accepted:
-    """One meant difference; ``covers`` tells whether it explains what was found.
+    """One intentional difference from the etcd ``versions``.
 
-    ``versions`` of etcd answer so. ``apart``: the two stores are not alike afterwards, so the
-    sequence ends there.
+    ``covers`` returns whether it explains a mismatch. With ``diverges``, the two stores differ
+    afterwards, so the sequence ends there.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""Every call of the surface that the two servers are asked, from the services' descriptors."""
+"""All RPC methods that are compared, derived from the service descriptors."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 from dqlite_py.pb import election_pb2, lock_pb2, rpc_pb2
 
 FILES = (rpc_pb2, lock_pb2, election_pb2)
-# Asked in a form of their own, or compared elsewhere.
+# These need special handling, or are compared elsewhere.
 STREAMS = {"Watch", "LeaseKeepAlive", "RangeStream"}
 NOT_COMPARED = {
     "Snapshot": "the file's format is SQLite's, not bbolt's; its shape has tests of its own",
@@ -21,7 +21,7 @@ NOT_COMPARED = {
 
 @dataclass(frozen=True)
 class Method:
-    """One call: its path, its messages, the service that it belongs to."""
+    """One RPC method with its service, path and message types."""
 
     name: str
     service: str

@@ -1,4 +1,4 @@
-"""Runs sequences on both servers, beginning each in the same state, and compares every answer."""
+"""Execution of request sequences on both servers from the same state, comparing every response."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from tests.differential.watches import FENCE, WatchStreams, waited
 from tests.kit.etcd_client import Refused
 from tests.kit.products import OLDER, EtcdVersion
 
-SHORT_TTL_S = 30  # leases that live shorter may end while a sequence runs
+SHORT_TTL_S = 30  # a lease with a shorter TTL may expire during a sequence
 SHORTEST_LIFE_S = 1.5
 PASSED = "revisions of a wait in vain"
-# Answered, or headed, by what the asked member knows, which may be a moment old.
+# Their content or header comes from the member's local state, which may be slightly stale.
 LOCAL = frozenset({"LeaseLeases", "LeaseKeepAlive", "LeaseTimeToLive", "HashKV", "Hash", "Status"})
 
 
 @dataclass(frozen=True)
 class Difference:
-    """Where a sequence was answered differently: the step, or what was seen after all of them."""
+    """The first difference in a sequence: at a step, or in the final state if ``step`` is None."""
 
     number: int
     step: Step | None
@@ -37,9 +37,9 @@ class Difference:
 
     @property
     def may_be_haste(self) -> bool:
-        """Whether etcd gave no answer in time, or either server none in the short time of a wait.
+        """Whether etcd timed out, or either server timed out in a call with a short deadline.
 
-        A machine that stands still for a moment does that; it must not come twice.
+        A briefly stalled machine can cause that, so it counts only if it happens twice.
         """
         found = {path: values for path, *values in self.places}
         ours, theirs = found.get("code", (None, None))
@@ -49,7 +49,9 @@ class Difference:
 
     @property
     def kind(self) -> str:
-        """What to call it: the call and the first place, without numbers."""
+        """A label for this kind of difference: the call and the first differing path, without
+        digits.
+        """
         name = self.step.do if self.step else "after all"
         place = "".join(letter for letter in self.places[0][0] if not letter.isdigit())
         return f"{name}: {place}"
@@ -62,15 +64,16 @@ class Difference:
 
 @dataclass
 class Tally:
-    """How much was compared, and which accepted differences were met."""
+    """Counts of the compared responses, and of the accepted differences that occurred."""
 
     sequences: int = 0
     answers: int = 0
     refusals: int = 0
     calls: dict[str, int] = field(default_factory=dict)
     accepted: dict[str, int] = field(default_factory=dict)
-    late: list[str] = field(default_factory=list)  # calls that were answered the second time only
-    renewed: list[str] = field(default_factory=list)  # why servers had to be made anew
+    # Calls that timed out once and succeeded on the retry.
+    late: list[str] = field(default_factory=list)
+    renewed: list[str] = field(default_factory=list)  # why servers had to be replaced
 
     def count(self, step: Step, answer: Answer) -> None:
         self.answers += 1
@@ -79,7 +82,7 @@ class Tally:
 
 
 class Pair:
-    """Ours and etcd. ``run`` leaves no trace in either that the next sequence could see."""
+    """This server and etcd. ``run`` resets both, so sequences do not affect each other."""
 
     def __init__(self, ours: Side, theirs: Side, version: EtcdVersion = OLDER) -> None:
         """``version`` is that of etcd."""
@@ -94,21 +97,21 @@ class Pair:
         return self.ours, self.theirs
 
     def run(self, steps: Sequence[Step]) -> Difference | None:
-        """Return the first difference that nothing explains; raises ``CouldNotClean``."""
+        """Run ``steps``, and return the first unaccepted difference. Raises ``ResetFailed``."""
         clean(self.sides, self._touched)
         self._touched = frozenset(step.do for step in steps)
         self.tally.sequences += 1
         return _Run(self).all(steps)
 
     def run_fresh(self, steps: Sequence[Step]) -> Difference | None:
-        """As ``run``, on two servers that were never asked anything."""
+        """Run ``steps`` like ``run``, on two new servers that need no reset."""
         for side in self.sides:
             side.known = Known(base=1, now=1, member_id=side.known.member_id)
         return _Run(self).all(steps)
 
 
 class _Run:
-    """One sequence on both servers."""
+    """One execution of a sequence on both servers."""
 
     def __init__(self, pair: Pair) -> None:
         self._pair = pair
@@ -144,7 +147,7 @@ class _Run:
         return Difference(number, step, tuple(places), self._pair.theirs.known.base)
 
     def _is_inconclusive(self) -> bool:
-        """A lease that was granted for a moment may be over by now, on one side and not yet two."""
+        """Return whether a short lease may have expired by now, possibly on only one server."""
         at = self._short_lease_at
         return at is not None and time.monotonic() - at > SHORTEST_LIFE_S
 
@@ -175,7 +178,7 @@ class _Run:
             and _is_local(step)
             and explanation(self._found(step, ours, theirs)) is None
         ):
-            # Answered from a member's own state, which may be a moment behind.
+            # Served from a member's local state, which may be slightly stale.
             waited(lambda: self._ask(step, again=True)[0] == theirs, 2.0)
             ours, theirs = self._ask(step, again=True)
         return None if ours == theirs else self._found(step, ours, theirs)
@@ -214,9 +217,9 @@ class _Run:
         return 0
 
     def _withdrawn(self, side: Side, before: int) -> int:
-        """Wait until one who waited in vain has put a key and deleted it; return the revisions.
+        """Wait until a timed-out waiter has put and deleted its key; return the revisions used.
 
-        They are fewer if the time was over before the key was put.
+        There are fewer than two if the deadline passed before the key was put.
         """
         waited(lambda: self._revision(side) >= before + 2, 2.0)
         return self._revision(side) - before
@@ -244,7 +247,7 @@ class _Run:
             self._settle()
         for side in self._pair.sides:
             token = self._token(side)
-            with suppress(Refused):  # without a token nothing brings the member up to date
+            with suppress(Refused):  # without a token, the member cannot be made to catch up
                 side.revision(step.at, token)
             watches = self._watches[side.name]
             if "progress_request" in step.message:
@@ -264,7 +267,7 @@ class _Run:
         return int(request.create_request.start_revision)
 
     def _settle(self) -> Found | None:
-        """Make a last change, wait until all streams have shown it, and compare what they told."""
+        """Write the fence key, wait until all streams deliver it, and compare their output."""
         for side in self._pair.sides:
             token = self._token(side)
             with suppress(Refused):
@@ -280,9 +283,9 @@ class _Run:
         now = self._pair.ours.known.now
         return self._found(self._step or Step("Watch"), mine, others, waits=self._waits_until > now)
 
-    # --- the end -------------------------------------------------------------------------------
+    # --- final comparison -------------------------------------------------------------------------
     def _after_all(self) -> list[Any]:
-        """Compare what the streams told, and the two stores whole."""
+        """Compare the output of the watch streams, and the complete content of the two stores."""
         if self._streams():
             found = self._settle()
             if found is not None and explanation(found) is None:

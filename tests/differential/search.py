@@ -1,4 +1,4 @@
-"""Searches for differences with hypothesis, and makes what it finds as small as it can."""
+"""The search for differences with Hypothesis, and the minimization of each finding."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class _Differs(Exception):
 
 @dataclass
 class Search:
-    """Rounds of so many sequences; ``renewed`` makes the pair anew when it can not be cleaned."""
+    """Runs rounds of ``examples`` sequences. ``new_pair`` replaces servers that cannot be reset."""
 
     pair: Pair
     sequences: st.SearchStrategy[list[Step]]
@@ -65,7 +65,7 @@ class Search:
             max_examples=self.examples,
             database=None,
             deadline=None,
-            phases=(Phase.generate,),  # made smaller by ``smallest``
+            phases=(Phase.generate,),  # ``shrink_steps`` does the shrinking
             suppress_health_check=list(HealthCheck),
             report_multiple_bugs=False,
             print_blob=False,
@@ -76,7 +76,7 @@ class Search:
             return None
         steps, difference = self._first
         if difference.may_be_haste and not self._shows(steps, difference):
-            self.pair.tally.late.append(difference.kind)  # no answer differs from none
+            self.pair.tally.late.append(difference.kind)  # a single timeout is not a difference
             return None
         self.known.add(difference.kind)
         if self.shrink:
@@ -86,7 +86,7 @@ class Search:
         return Finding(number, tuple(steps), again if again and repeats else difference, repeats)
 
     def run(self, steps: list[Step]) -> Difference | None:
-        """Run one sequence, on a new pair if the old one can not be cleaned."""
+        """Run one sequence, on new servers if the old ones cannot be reset."""
         for _ in range(2):
             try:
                 return self.pair.run(steps)

@@ -1,4 +1,4 @@
-"""Starts three of our members and one real etcd, and makes a pair of them."""
+"""Startup of three members of this server and one real etcd, as a ``ServerPair``."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from tests.kit.products import OLDER, Etcd, EtcdVersion, Options, under_test
 
 
 class Servers:
-    """A context manager over both; ``pair`` starts what does not run, anew if asked."""
+    """A context manager for both clusters. Each call of ``pair`` starts new servers."""
 
     def __init__(self, version: EtcdVersion = OLDER, size: int = 3) -> None:
         self.version = version
-        # 3.5.1 is its own subject with one member: its members that do not answer a transaction
-        # themselves leave the ranges out, so one whose range fails after a put diverges there.
+        # When 3.5.1 is itself under test, it has one member. Its other members skip the ranges of a
+        # transaction, so they diverge if a range fails after a put.
         self._size = 1 if under_test().name == "etcd" else size
         self._clusters: list[Cluster] = []
         self._sides: list[Side] = []
@@ -33,9 +33,9 @@ class Servers:
         self.close()
 
     def pair(self) -> Pair:
-        """Return a pair of new, empty servers; those before are ended."""
+        """Stop any running servers, and return a pair of new, empty ones."""
         self.close()
-        options = Options(extra=("--bcrypt-cost=4",))  # passwords are not what takes the time
+        options = Options(extra=("--bcrypt-cost=4",))  # keep password hashing fast
         self._clusters = [
             Cluster(under_test(), self._size, options=options),
             Cluster(Etcd(self.version), 1, options=options),
@@ -51,7 +51,7 @@ class Servers:
         return Pair(*self._sides, self.version)
 
     def close(self) -> None:
-        """End the servers."""
+        """Stop the servers."""
         for side in self._sides:
             side.close()
         for cluster in self._clusters:

@@ -1,6 +1,6 @@
-"""Makes a sequence that shows a difference small, in few runs: each takes a second on real servers.
+"""Shrinking of a sequence that shows a difference, in few runs because each takes a second.
 
-Hypothesis would shrink the draws behind the steps; most of its tries change nothing that matters.
+Hypothesis would shrink the underlying draws, and most of its attempts change nothing relevant.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ MOST_RUNS = 150
 
 
 def smallest(steps: Sequence[Step], shows: Callable[[list[Step]], bool]) -> list[Step]:
-    """Return what is left when steps, and then parts of them, are left out while ``shows`` holds.
+    """Remove steps, and then parts of steps, as long as ``shows`` still returns True.
 
-    ``shows`` is asked ``MOST_RUNS`` times at most.
+    ``shows`` is called at most ``MAX_RUNS`` times.
     """
     kept = list(steps)
     runs = 0
@@ -38,7 +38,7 @@ def smallest(steps: Sequence[Step], shows: Callable[[list[Step]], bool]) -> list
 
 
 def _plainer(step: Step) -> Iterator[Callable[[Step], Step]]:
-    """Yield what leaves out one part of a step: a field of the message, or another member."""
+    """Yield functions that each simplify a step: drop a field or the metadata, or use member 0."""
     for name in step.message:
         yield lambda one, name=name: replace(
             one, message={key: value for key, value in one.message.items() if key != name}

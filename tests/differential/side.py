@@ -1,4 +1,4 @@
-"""One of the two servers as the fuzzer sees it: calls to its members, and what they told it."""
+"""The fuzzer's client for one of the two servers, and the state observed in its responses."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.differential.steps import Step, build
 from tests.kit.etcd_client import CHANNEL_OPTIONS, Refused, translated
 
 TIMEOUT_S = 15.0
-WAITING_TIMEOUT_S = 0.4  # of calls that may wait for others
-# Of a lease's id, if it is given as 0.
+WAITING_TIMEOUT_S = 0.4  # for calls that may block on another client
+# These calls choose a lease ID if it is given as 0.
 CHOOSING = frozenset({"LeaseGrant", "Lock", "Campaign", "Proclaim"})
 WAITING = frozenset({"Lock", "Campaign"})
 NO_LEASE = 4_242_424_242  # stands for a lease that was not granted
@@ -29,7 +29,7 @@ Answer = Message | Refused
 
 @dataclass
 class Known:
-    """What one server's answers have shown in this sequence."""
+    """The state that one server's responses have revealed during the current sequence."""
 
     base: int = 0
     now: int = 0
@@ -41,7 +41,7 @@ class Known:
     chose: bool = False  # a lease may have an id that the server chose
 
     def resolve(self, text: str) -> Any:
-        """Return what a symbolic value means on this server."""
+        """Return the concrete value of a symbolic value on this server."""
         if text.startswith(("base", "now")):
             name = "base" if text.startswith("base") else "now"
             return getattr(self, name) + int(text[len(name) :] or 0)
@@ -56,7 +56,7 @@ class Known:
         raise ValueError(text)
 
     def learn(self, step: Step, request: Any, answer: Answer) -> None:
-        """Note what an answer tells."""
+        """Update the observed state from a response."""
         if step.do in CHOOSING:
             self.chose = self.chose or 0 in (
                 getattr(request, "ID", 1),
@@ -80,10 +80,10 @@ class Known:
 
 
 class Side:
-    """Calls to the members at ``addresses`` (host:port); ``known`` is begun anew by each sequence.
+    """A client for the members at ``addresses`` (host:port). Each sequence resets ``observed``.
 
-    ``streams_ranges``: the server has RangeStream; else Range takes its place.
-    ``leader`` is the number of the member that takes what only a leader does, as far as is known.
+    If ``streams_ranges`` is false, the server has no RangeStream and Range is used instead.
+    ``leader`` is the index of the last known leader.
     """
 
     def __init__(self, name: str, addresses: list[str], *, streams_ranges: bool) -> None:
@@ -103,7 +103,7 @@ class Side:
             channel.close()
 
     def begin(self, step: Step) -> Callable[[], Answer]:
-        """Send a step's request; the returned function waits for the answer, once."""
+        """Send a step's request, and return a one-shot function that waits for the response."""
         method = step.method
         request = build(method.request, step.message, self.known.resolve)
         data = step.request(self.known.resolve)
@@ -136,7 +136,7 @@ class Side:
     def _send_range(
         self, channel: grpc.Channel, data: bytes, metadata: list[tuple[str, str]]
     ) -> Callable[[], bytes]:
-        """Ask in chunks if the server can; their concatenation must equal the whole answer."""
+        """Request a streamed range if the server supports it, and concatenate the chunks."""
         if not self.streams_ranges:
             path = METHODS["Range"].path
             future = channel.unary_unary(path).future(data, timeout=TIMEOUT_S, metadata=metadata)
@@ -150,7 +150,7 @@ class Side:
         return lambda: b"".join(stream(data, timeout=TIMEOUT_S, metadata=metadata))
 
     def channel(self, at: int) -> grpc.Channel:
-        """Return the connection to a member; numbers beyond the last begin again."""
+        """Return the channel to member ``at``, modulo the number of members."""
         return self._channels[at % len(self._channels)]
 
     def metadata(self, step: Step) -> list[tuple[str, str]]:
@@ -161,7 +161,7 @@ class Side:
         return found
 
     def call(self, method: str, request: Message, at: int = 0, token: str = "") -> Any:
-        """Make one call of the harness's own; raises ``Refused``."""
+        """Make a call for the harness itself, outside of a sequence. Raises ``Refused``."""
         about = METHODS[method]
         metadata = [("token", token)] if token else []
         try:
@@ -173,7 +173,7 @@ class Side:
         return about.response.FromString(data)
 
     def look(self, token: str = "") -> None:
-        """Find out which member leads."""
+        """Update the member ID and the index of the leader from Status calls."""
         told = [self.call("Status", rpc.StatusRequest(), at, token) for at in range(len(self))]
         ids = [status.header.member_id for status in told]
         self.known.member_id = ids[0]
@@ -187,9 +187,10 @@ class Side:
 
 
 def _refusal(error: grpc.RpcError) -> Refused:
-    """Return an error; a server of Go's may say that it is too late before the client does.
+    """Translate a gRPC error, mapping all forms of a timeout to DEADLINE_EXCEEDED.
 
-    It may also say that the client has gone, which none does before its time is over.
+    A Go server may report the deadline before the client does. It may also report a cancellation,
+    although no client cancels before its deadline.
     """
     found = translated(error)
     is_late = (found.code, found.text) == GO_TOO_LATE or found.code == "CANCELLED"

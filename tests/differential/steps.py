@@ -1,9 +1,9 @@
-"""One step of a sequence: a request in words that mean the same to both servers.
+"""One step of a sequence: a request in a symbolic form that is valid for both servers.
 
-A message is a dictionary of field names. Where a number depends on the server it is a text:
-``base+2`` counts from the revision at which the sequence began, ``now-1`` from the newest one that
-an answer has shown, ``lease0`` is the first lease whose id the server chose, ``member`` the id of
-the asked member. Bytes are texts of one character a byte, long ones ``{"times": 9, "of": "x"}``.
+A message is a dictionary by field name. A number that depends on the server is a string: ``base+2``
+is relative to the revision at the start of the sequence, and ``now-1`` to the latest revision seen
+in a response. ``lease0`` is the first lease whose ID the server chose, and ``member`` is the
+member's ID. Bytes are Latin-1 strings, and long values are written as ``{"times": 9, "of": "x"}``.
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ INTEGERS = frozenset(
 
 @dataclass(frozen=True)
 class Step:
-    """What is asked, of which of our members, by whom, and which bytes are put behind it."""
+    """One request: the method (``do``), its message, the member to call (``at``) and the user."""
 
     do: str
     message: Mapping[str, Any] = field(default_factory=dict)
     at: int = 0
-    user: str = ""  # whose token is shown; ``?`` a wrong one
-    suffix: str = ""  # hexadecimal; makes the message malformed or gives it unknown fields
+    user: str = ""  # whose token is sent; ``?`` sends an invalid one
+    suffix: str = ""  # hex bytes to append, which make the message malformed or add unknown fields
     metadata: Mapping[str, str] = field(default_factory=dict)
-    stream: int = 0  # of watches
+    stream: int = 0  # the watch stream to use
 
     @property
     def method(self) -> Method:
         return METHODS[self.do]
 
     def plain(self) -> dict[str, Any]:
-        """Return the step as JSON has it, without what is not set."""
+        """Return the step as a JSON object, without fields that have their default."""
         empty = Step(self.do)
         names = ("message", "at", "user", "suffix", "metadata", "stream")
         found = {name: getattr(self, name) for name in names}
@@ -65,7 +65,7 @@ class Step:
 
 
 def read_steps(lines: Iterable[Mapping[str, Any]]) -> list[Step]:
-    """Return the steps that ``plain`` made."""
+    """Return the steps for JSON objects that ``Step.to_json`` produced."""
     return [Step(**line) for line in lines]
 
 

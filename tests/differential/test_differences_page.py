@@ -1,4 +1,4 @@
-"""Every accepted difference is met by a sequence, and kept sequences can be read."""
+"""Every accepted difference has a saved sequence, and all saved sequences can be loaded."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from tests.differential.accepted import ACCEPTED
 from tests.differential.document import page
 
 
-def test_the_tables_in_code_make_a_page() -> None:
+def test_the_page_has_every_accepted_difference() -> None:
     assert all(one.reason in page() for one in ACCEPTED)
 
 
-def test_every_accepted_difference_has_a_sequence_that_meets_it() -> None:
+def test_every_accepted_difference_has_a_sequence() -> None:
     assert sorted(cases.accepted()) == sorted(one.name for one in ACCEPTED)
 
 
-def test_every_kept_step_can_be_read_and_written() -> None:
+def test_every_saved_step_round_trips() -> None:
     kept = [steps for _, steps in cases.found()] + list(cases.accepted().values())
     for steps in kept:
         for step in steps:

@@ -1,7 +1,7 @@
-"""Random sequences of all calls against three members and each real etcd: answers must be equal.
+"""Random sequences of all calls give equal responses on three members and on each real etcd.
 
-``make diff`` runs the same for longer; every accepted difference is met here, so that none outlives
-what it was made for.
+``make diff`` runs the same search for longer. Every accepted difference is reproduced here, so an
+entry that is no longer true fails.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ NEVER_ASKED = [
 
 
 class Running:
-    """The pair in use; a sequence that can not be cleaned up after gives it new servers."""
+    """The current search and its servers, which are replaced if they cannot be reset."""
 
     def __init__(self, servers: Servers) -> None:
         self.version = servers.version
@@ -59,23 +59,23 @@ def running(request: pytest.FixtureRequest) -> Iterator[Running]:
     requires(real_etcd(request.param))
     with Servers(request.param) as servers:
         found = Running(servers)
-        # Only now is nothing compacted yet. 3.7 takes a compaction at 0, and from then on the
-        # checksum of nothing for that of the newest revision.
+        # Only a new store has never been compacted. 3.7 accepts a compaction at 0, and then returns
+        # an empty hash for the newest revision.
         fresh = [one for one in NEVER_ASKED if request.param == OLDER or one != AT_NOTHING]
         assert found.pair.run_fresh(fresh) is None
         yield found
 
 
 @pytest.mark.parametrize(("shows", "steps"), FOUND, ids=[shows for shows, _ in FOUND])
-def test_what_was_found_is_not_found_again(running: Running, shows: str, steps: list[Step]) -> None:
+def test_past_findings_do_not_recur(running: Running, shows: str, steps: list[Step]) -> None:
     difference = running.search.run(steps)
     assert difference is None, f"{shows}: {difference}"
 
 
 @pytest.mark.parametrize("accepted", ACCEPTED, ids=lambda one: one.name)
 @pytest.mark.dqlite_only
-def test_an_accepted_difference_is_there(running: Running, accepted: Accepted) -> None:
-    """Where an etcd does not differ so, the same is asked, and answered alike."""
+def test_an_accepted_difference_still_occurs(running: Running, accepted: Accepted) -> None:
+    """On an etcd version without this difference, the same sequence must give equal responses."""
     before = running.pair.tally.accepted.get(accepted.name, 0)
     assert running.search.run(MEANT[accepted.name]) is None
     met = running.pair.tally.accepted.get(accepted.name, 0) > before
@@ -83,6 +83,6 @@ def test_an_accepted_difference_is_there(running: Running, accepted: Accepted) -
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_sequences_are_answered_alike(running: Running, seed: int) -> None:
+def test_random_sequences_give_equal_responses(running: Running, seed: int) -> None:
     finding = running.search.round(seed)
     assert finding is None, str(finding)

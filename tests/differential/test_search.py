@@ -1,4 +1,4 @@
-"""What the search makes of differences, without servers."""
+"""The search's classification of differences, tested without servers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CAMPAIGN = Step("Campaign", {"name": "a"})
 
 
 class _Scripted(Pair):
-    """Shows a difference as often as told, then none."""
+    """A fake pair that reports a difference ``times`` times, and none afterwards."""
 
     def __init__(self, theirs: str, times: int, places: Any = ()) -> None:
         self.tally = Tally()
@@ -32,32 +32,32 @@ def _search(pair: Pair, step: Step = PROMOTE) -> Search:
     return Search(pair, st.just([step]), lambda: pair, examples=1)
 
 
-def test_a_call_that_etcd_answers_the_second_time_is_counted_and_no_finding() -> None:
+def test_a_single_etcd_timeout_is_counted_but_is_not_a_finding() -> None:
     pair = _Scripted("DEADLINE_EXCEEDED", times=1)
     assert _search(pair).round(1) is None
     assert pair.tally.late == ["MemberPromote: code"]
 
 
-def test_a_call_that_etcd_never_answers_is_a_finding() -> None:
+def test_a_repeated_etcd_timeout_is_a_finding() -> None:
     found = _search(_Scripted("DEADLINE_EXCEEDED", times=10**6)).round(1)
     assert found is not None
     assert found.repeats
 
 
-def test_another_answer_is_a_finding_though_it_does_not_come_again() -> None:
+def test_a_different_response_is_a_finding_even_if_it_does_not_recur() -> None:
     found = _search(_Scripted("INTERNAL", times=1)).round(1)
     assert found is not None
     assert not found.repeats
 
 
 @pytest.mark.parametrize("place", [("code", "DEADLINE_EXCEEDED", None), (PASSED, 0, 2)])
-def test_a_campaign_that_ran_out_of_its_short_time_once_is_no_finding(place: Any) -> None:
+def test_a_single_campaign_timeout_is_not_a_finding(place: Any) -> None:
     pair = _Scripted("", times=1, places=(place,))
     assert _search(pair, CAMPAIGN).round(1) is None
     assert pair.tally.late == [f"Campaign: {place[0]}"]
     assert _search(_Scripted("", times=10**6, places=(place,)), CAMPAIGN).round(1) is not None
 
 
-def test_a_call_that_only_we_did_not_answer_is_a_finding() -> None:
+def test_a_timeout_of_only_this_server_is_a_finding() -> None:
     late = ("code", "DEADLINE_EXCEEDED", "NOT_FOUND")
     assert _search(_Scripted("", times=1, places=(late,))).round(1) is not None

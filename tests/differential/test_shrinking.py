@@ -1,4 +1,4 @@
-"""What shows a difference is made small, by leaving out what does not matter."""
+"""Shrinking removes the steps and fields that are irrelevant to a difference."""
 
 from __future__ import annotations
 

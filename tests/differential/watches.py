@@ -1,8 +1,8 @@
-"""Watch streams of one server, and what they told, watcher by watcher.
+"""The watch streams of one server, and their output by watcher.
 
-How events are shared out among responses depends on when a server got round to it, so the events
-of a watcher are compared as one list. That no revision is split and no header is older than its
-events is checked of each server by itself.
+How events are split into responses depends on timing, so each watcher's events are compared as one
+list. Each server is checked separately for two rules: no revision is split across responses, and no
+header is older than its events.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from tests.differential.steps import Step
 from tests.kit.etcd_client import Refused, translated
 
 FENCE = b"~fence"
-FENCE_ID = 900_000  # watches the fence from the stream's beginning
-PROBE_ID = 900_001  # shows that watchers in the past were served
+FENCE_ID = 900_000  # watches the fence key from the start of the stream
+PROBE_ID = 900_001  # shows that watchers with a past start revision have caught up
 NOTHING_MORE_S = 5.0
 PROGRESS_ATTEMPTS = 20
-UNWATCHED = -3  # stands for progress on a stream on which not even the fence may be watched
+UNWATCHED = -3  # the ID for progress on a stream whose user may not even watch the fence
 PROGRESS_WAIT_S = 0.05
 
 
@@ -52,7 +52,10 @@ class WatchStreams:
         return len(self._streams)
 
     def ask_progress(self, step: Step, token: str) -> None:
-        """Ask for progress until an answer comes: a server that is not done yet says nothing."""
+        """Request progress until a response arrives.
+
+        A server ignores the request while it is behind.
+        """
         stream = self.of(step, token)
         request = step.request(self._side.known.resolve)
         before = stream.progressed
@@ -62,11 +65,11 @@ class WatchStreams:
                 return
 
     def views(self) -> dict[int, Any]:
-        """Return what each stream told so far."""
+        """Return the output of each stream so far."""
         return {number: stream.view() for number, stream in self._streams.items()}
 
     def wait_for(self, revision: int) -> None:
-        """Return when every stream has shown the fence of ``revision``, or has ended."""
+        """Wait until every stream has delivered the fence at ``revision``, or has ended."""
         for stream in self._streams.values():
             stream.wait_for(revision)
 
@@ -77,7 +80,7 @@ class WatchStreams:
 
 
 def waited(condition: Callable[[], bool], timeout_s: float = NOTHING_MORE_S) -> bool:
-    """Return whether ``condition`` came true within the time."""
+    """Return whether ``condition`` became true within ``timeout_s``."""
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
@@ -87,7 +90,7 @@ def waited(condition: Callable[[], bool], timeout_s: float = NOTHING_MORE_S) -> 
 
 
 class OneStream:
-    """One stream, read by a thread of its own until it is closed."""
+    """One watch stream, which its own thread reads until it is closed."""
 
     def __init__(self, channel: grpc.Channel, metadata: list[tuple[str, str]]) -> None:
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
@@ -97,8 +100,8 @@ class OneStream:
         self._faults: list[str] = []
         self._last: dict[int, tuple[int, bool]] = {}
         self._shown = 0
-        self._open = False  # the watcher of the fence was answered for
-        self._unseen = False  # the user may not see the fence
+        self._open = False  # the fence watcher has been created or denied
+        self._unseen = False  # the user may not watch the fence
         self._probes = 0
         self.progressed = 0
         call = channel.stream_stream("/etcdserverpb.Watch/Watch")
@@ -119,15 +122,15 @@ class OneStream:
         self.send(rpc.WatchRequest(create_request=create).SerializeToString())
 
     def wait_open(self) -> bool:
-        """Return whether the fence was answered for, or the stream ended, in time."""
+        """Wait until the fence watcher has a response or the stream ends; False on timeout."""
         return waited(lambda: self._open or -2 in self._told)
 
     def wait_for(self, revision: int) -> bool:
-        """Return whether the fence of ``revision`` was shown, or the stream ended, in time."""
+        """Wait until the fence at ``revision`` arrives or the stream ends; False on timeout."""
         return self._unseen or waited(lambda: self._shown >= revision or -2 in self._told)
 
     def probe(self, start: int) -> bool:
-        """Return once watchers that begin in the past have been served, or the stream ended."""
+        """Wait until watchers with a past start revision have caught up, or the stream ends."""
         if self._unseen:
             return False
         before = self._probes
@@ -138,7 +141,7 @@ class OneStream:
         return served
 
     def view(self) -> dict[str, Any]:
-        """Return what was told: answers and events by watch id, and what no server may do."""
+        """Return the responses and events by watch ID, and any protocol violations."""
         with self._lock:
             told = {f"watch {number}": list(found) for number, found in self._told.items()}
             events = {f"events {number}": list(found) for number, found in self._events.items()}
@@ -173,7 +176,7 @@ class OneStream:
                 self._told.setdefault(number, []).append(plain(response))
             elif number == -1:
                 self.progressed += 1
-                # It may have been asked several times.
+                # Progress may have been requested several times, so keep only the last response.
                 self._told[UNWATCHED if self._unseen else -1] = [plain(response)]
             if number not in (FENCE_ID, PROBE_ID):
                 self._take_events(number, response)

@@ -1,4 +1,4 @@
-"""Files whose checksums are right and whose content is not: no crash writes them (rule 12)."""
+"""Files with valid checksums but inconsistent content are refused; no crash can produce them."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def segment(sequence: int, hard_state: HardState | None, *entries: Entry) -> byt
         (segment(1, HardState(1, 0, 0), Entry(1, 3)), "entries before 3 are missing"),
     ],
 )
-def test_segment_that_no_writer_makes_is_refused_and_kept(data: bytes, detail: str) -> None:
+def test_segment_that_no_writer_produces_is_refused_and_unchanged(data: bytes, detail: str) -> None:
     disk = SimulatedDisk(Random(1))
     disk.mkdir(LOG)
     write(disk, FIRST, data)
@@ -68,7 +68,7 @@ def test_segment_that_no_writer_makes_is_refused_and_kept(data: bytes, detail: s
     assert disk.files()[FIRST] == data
 
 
-def test_sector_with_another_magic_and_a_right_checksum_is_no_segment() -> None:
+def test_header_with_a_wrong_magic_and_a_valid_checksum_is_refused() -> None:
     body = b"SOMETHIN" + SegmentHeader(1, 1, 0, 0, 2048).encode()[8:56]
     data = (body + struct.pack("<I", crc32(body))).ljust(DATA_START, b"\0")
     with pytest.raises(CorruptFile, match="log segment"):
@@ -76,7 +76,7 @@ def test_sector_with_another_magic_and_a_right_checksum_is_no_segment() -> None:
 
 
 def recounted(count: int) -> bytes:
-    """Return a batch of one entry whose header, checksum and all, speaks of ``count`` records."""
+    """Return a one-entry batch whose header has a valid checksum but claims ``count`` records."""
     batch, _ = encode_batch(SEED, 0, None, [ENTRY])
     magic, _, body_bytes, _, durable = struct.unpack_from("<IIIIQ", batch)
     checksum = crc32(struct.pack("<IIQ", body_bytes, count, durable), SEED)
@@ -86,13 +86,13 @@ def recounted(count: int) -> bytes:
 
 
 @pytest.mark.parametrize("count", [0, 2])
-def test_batch_with_more_or_fewer_records_than_it_names_is_not_valid(count: int) -> None:
+def test_batch_with_a_wrong_record_count_is_invalid(count: int) -> None:
     assert decode_batch(recounted(1), SEED, 0) is not None
     assert decode_batch(recounted(count), SEED, 0) is None
 
 
 @pytest.mark.parametrize("other", [{"index": 2}, {"term": 2}])
-def test_record_of_another_entry_is_not_taken_for_the_one_wanted(other: dict[str, int]) -> None:
+def test_record_with_another_index_or_term_is_not_decoded(other: dict[str, int]) -> None:
     batch, (placement,) = encode_batch(SEED, 0, None, [ENTRY])
     assert decode_entry(batch, 0, SEED, placement) == ENTRY
     wanted = {"index": 1, "term": 1} | other
@@ -100,7 +100,7 @@ def test_record_of_another_entry_is_not_taken_for_the_one_wanted(other: dict[str
     assert decode_entry(batch, 0, SEED, elsewhere) is None
 
 
-def test_log_cut_short_while_it_is_read_is_damaged() -> None:
+def test_segment_truncated_while_open_is_reported_as_damaged() -> None:
     disk = SimulatedDisk(Random(1))
     limits = StorageLimits(
         segment_bytes=2048, first_segment_bytes=2048, step_bytes=2048, cache_bytes=1
@@ -114,7 +114,7 @@ def test_log_cut_short_while_it_is_read_is_damaged() -> None:
         storage.entries(1, 2, 1 << 20)
 
 
-def test_base_index_of_another_length_is_refused() -> None:
+def test_base_index_with_a_wrong_length_is_refused() -> None:
     disk = SimulatedDisk(Random(1))
     store_sealed(disk, "/a.base", b"DQPB", base.VERSION, bytes(15))
     with pytest.raises(CorruptFile, match="base index"):
@@ -122,7 +122,7 @@ def test_base_index_of_another_length_is_refused() -> None:
 
 
 @pytest.mark.parametrize("content", [[1, 2], [1, 2, 3, [1], b""], 7])
-def test_manifest_of_another_shape_is_refused(content: object) -> None:
+def test_manifest_with_a_wrong_structure_is_refused(content: object) -> None:
     disk = SimulatedDisk(Random(1))
     body = msgpack.packb(content)
     store_sealed(disk, f"/{MANIFEST_FILE}", b"DQPM", manifests.VERSION, body)
@@ -143,7 +143,7 @@ def failing(disk: SimulatedDisk, part: str) -> None:
         ("identity", lambda disk, opened: opened.store_identity(Identity(1, 2, "n"))),
     ],
 )
-def test_failing_disk_under_the_directory_is_named(
+def test_disk_error_in_the_data_directory_names_the_path(
     part: str, act: Callable[[SimulatedDisk, DataDir], object]
 ) -> None:
     disk = SimulatedDisk(Random(1))
@@ -155,7 +155,7 @@ def test_failing_disk_under_the_directory_is_named(
     assert part in caught.value.path
 
 
-def test_full_disk_while_a_segment_is_prepared_is_a_failed_disk() -> None:
+def test_full_disk_while_creating_a_segment_raises_disk_failed() -> None:
     disk = SimulatedDisk(Random(1))
     disk.mkdir(LOG)
     pool = SparePool(disk, Reserve(disk, LOG, 0), LOG, 4096, 1024)

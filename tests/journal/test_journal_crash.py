@@ -1,4 +1,4 @@
-"""Power is cut at every operation of the log; what was acknowledged must be there afterwards."""
+"""A power failure at any operation of the log loses nothing that was acknowledged."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from tests.kit.log_model import DrivenLog, random_step
 
 
 def script(log: DrivenLog) -> None:
-    """Visit appends, rolls, oversized entries, conflicts, votes, compaction and installs."""
+    """Exercise appends, new segments, oversized entries, conflicts, votes, compaction, installs."""
     log.append(1, 1, [b"first"])
     log.append(2, 1, [b"x" * 700, bytes(600)])
     log.commit(2)
     log.prepare()
-    log.append(4, 1, [b"y" * 900])  # rolls
+    log.append(4, 1, [b"y" * 900])  # starts a new segment
     log.append(3, 2, [b"conflict"])
     for _ in range(4):
         log.prepare()
@@ -115,7 +115,7 @@ def test_the_random_runs_do_reach_torn_batches() -> None:
     assert torn > 5
 
 
-def test_what_a_torn_batch_left_never_mixes_with_the_next_one() -> None:
+def test_remains_of_a_torn_batch_never_mix_with_the_next_one() -> None:
     for seed in range(60):
         disk = SimulatedDisk(Random(seed))
         log = DrivenLog(disk)

@@ -1,4 +1,4 @@
-"""Rule 12: damage no crash explains is refused; nothing acknowledged vanishes quietly."""
+"""Damage that a crash cannot explain is refused, so acknowledged data is never silently lost."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def open_log(disk: SimulatedDisk) -> RaftStorage:
 
 @pytest.fixture
 def disk() -> SimulatedDisk:
-    """Two segments; the second holds three batches of one entry each, the last unconfirmed."""
+    """A log of two segments. The second has three one-entry batches, and was not closed cleanly."""
     disk = SimulatedDisk(Random(1))
     storage = RaftStorage.open(disk, LOG, START, LIMITS)
     random = Random(2)
@@ -112,7 +112,7 @@ def test_a_damaged_batch_followed_by_another_is_below_the_watermark(disk: Simula
         open_log(disk)
 
 
-def test_a_full_segment_must_end_where_its_successor_says(disk: SimulatedDisk) -> None:
+def test_a_full_segment_must_end_where_its_successor_records(disk: SimulatedDisk) -> None:
     end = len(disk.files()[FIRST].rstrip(b"\0"))
     stray = disk.copy(Random(0))
     stray.open(FIRST).pwrite(b"\1", end + 100)
@@ -124,7 +124,7 @@ def test_a_full_segment_must_end_where_its_successor_says(disk: SimulatedDisk) -
             open_log(damaged)
 
 
-def test_bytes_behind_a_torn_batch_are_refused(disk: SimulatedDisk) -> None:
+def test_bytes_after_a_torn_batch_are_refused(disk: SimulatedDisk) -> None:
     image, start, end = batch_of(2000)
     torn = bytearray(image)
     torn[2 * SECTOR_BYTES : 3 * SECTOR_BYTES] = bytes(SECTOR_BYTES)
@@ -137,7 +137,7 @@ def test_bytes_behind_a_torn_batch_are_refused(disk: SimulatedDisk) -> None:
 def write_segment(
     first: int, state: HardState, entry: Entry, previous_term: int = 0
 ) -> SimulatedDisk:
-    """Return a disk with one segment that no correct run writes."""
+    """Return a disk with one segment that a correct writer never produces."""
     disk = SimulatedDisk(Random(0))
     disk.mkdir(LOG)
     header = SegmentHeader(1, first, previous_term, 0, 2048).encode()
@@ -152,7 +152,7 @@ def test_a_log_that_ends_before_its_commit_index_is_refused() -> None:
         open_log(disk)
 
 
-def test_a_log_that_contradicts_the_manifest_in_what_was_committed_is_refused() -> None:
+def test_a_log_that_contradicts_the_manifest_in_a_committed_entry_is_refused() -> None:
     disk = write_segment(1, HardState(1, 1, 0), Entry(1, 1), previous_term=1)
     with pytest.raises(CorruptFile, match=r"entry 0 .*manifest"):
         open_log(disk)
@@ -165,7 +165,7 @@ def test_a_log_that_ends_before_its_own_start_is_refused() -> None:
 
 
 def batch_of(length: int) -> tuple[bytes, int, int]:
-    """Return a segment's image with one batch at an odd place, the batch's start and its end."""
+    """Return a segment image with one batch across a sector boundary, and its start and end."""
     start = DATA_START + 8 * 60  # the batch's header straddles a sector boundary
     entry = Entry(1, 1, EntryKind.NORMAL, bytes(length))
     data, _ = encode_batch(seed_of(9), start, HardState(1, 1, 0), (entry,))
@@ -188,7 +188,7 @@ def test_a_batch_that_lost_any_of_its_sectors_is_torn(length: int) -> None:
 
 
 @pytest.mark.parametrize("length", [0, 300, 2000])
-def test_no_single_damaged_byte_makes_a_whole_batch_look_torn(length: int) -> None:
+def test_no_single_damaged_byte_makes_a_complete_batch_look_torn(length: int) -> None:
     image, start, end = batch_of(length)
     header = 0
     for offset in range(start, end):
@@ -197,7 +197,7 @@ def test_no_single_damaged_byte_makes_a_whole_batch_look_torn(length: int) -> No
             with pytest.raises(CorruptFile) as caught:
                 judge(damaged, start)
             header += isinstance(caught.value, DamagedTail)
-    assert header >= 24  # whether the batch was whole can not be told without its header
+    assert header >= 24  # without its header, it is unknown whether the batch was complete
 
 
 def test_an_old_entry_damaged_while_running_is_refused_when_read(disk: SimulatedDisk) -> None:
@@ -219,7 +219,7 @@ def test_newer_segments_are_refused(disk: SimulatedDisk) -> None:
 
 
 def small_files() -> dict[str, tuple[SimulatedDisk, str, Callable[[SimulatedDisk], object]]]:
-    """Return each small file with a function that reads it."""
+    """Return each state file with a function that reads it."""
     disk = SimulatedDisk(Random(0))
     directory = DataDir.open(disk, "/d")
     directory.store_identity(Identity(0x1234, 0xABCDEF, "näme"))
@@ -233,7 +233,7 @@ def small_files() -> dict[str, tuple[SimulatedDisk, str, Callable[[SimulatedDisk
 
 
 @pytest.mark.parametrize("name", ["identity", "manifest", "base"])
-def test_any_flipped_byte_or_truncation_of_a_small_file_is_refused(name: str) -> None:
+def test_any_flipped_byte_or_truncation_of_a_state_file_is_refused(name: str) -> None:
     disk, path, load = small_files()[name]
     length = len(disk.files()[path])
     for offset in range(length):

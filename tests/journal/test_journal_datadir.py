@@ -1,4 +1,4 @@
-"""Who may use a data directory, and what its small files say after a crash."""
+"""Locking and identity of a data directory, and its state files after a crash."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.kit.disk import PowerCut, SimulatedDisk
 IDENTITY = Identity(0xFFFF_0000_1234_5678, 0x8E9E05C52164694D, "alpha")
 
 
-def test_a_new_directory_belongs_to_nobody_until_its_identity_is_stored() -> None:
+def test_a_new_directory_has_no_identity_until_one_is_stored() -> None:
     disk = SimulatedDisk(Random(0))
     directory = DataDir.open(disk, "/d")
     assert directory.identity is None
@@ -42,7 +42,7 @@ def test_another_cluster_is_refused_and_nothing_changes() -> None:
     DataDir.open(disk, "/d", cluster_id=IDENTITY.cluster_id).close()
 
 
-def test_a_folder_with_something_else_is_refused_and_stays(tmp_path: Path) -> None:
+def test_a_directory_with_foreign_files_is_refused_and_unchanged(tmp_path: Path) -> None:
     (tmp_path / "raft").mkdir()
     (tmp_path / "raft" / "thesis.tex").write_text("mine")
     with pytest.raises(StartRefused, match=r"thesis\.tex"):
@@ -50,7 +50,7 @@ def test_a_folder_with_something_else_is_refused_and_stays(tmp_path: Path) -> No
     assert (tmp_path / "raft" / "thesis.tex").read_text() == "mine"
 
 
-def test_small_files_are_there_until_they_are_removed() -> None:
+def test_state_files_exist_until_they_are_removed() -> None:
     disk = SimulatedDisk(Random(0))
     directory = DataDir.open(disk, "/d")
     assert not directory.has_document("note.json")
@@ -61,7 +61,7 @@ def test_small_files_are_there_until_they_are_removed() -> None:
     assert directory.load_document("note.json") is None
 
 
-def test_an_identity_that_names_nobody_is_refused() -> None:
+def test_an_identity_with_an_invalid_member_id_is_refused() -> None:
     disk = SimulatedDisk(Random(0))
     directory = DataDir.open(disk, "/d")
     assert not DataDir.has_identity(disk, "/d")
@@ -146,18 +146,18 @@ def test_a_power_cut_while_replacing_the_manifest_leaves_the_old_or_the_new(seed
         found = manifests.load(disk, "/d")
         assert found == new or (found == old and not acknowledged)
         seen.add(found == new)
-        manifests.store(disk, "/d", old)  # leftovers do not hinder the next attempt
+        manifests.store(disk, "/d", old)  # leftovers do not block the next attempt
     assert seen == {False, True}
 
 
-def test_an_absent_file_is_none() -> None:
+def test_an_absent_file_loads_as_none() -> None:
     disk = SimulatedDisk(Random(0))
     disk.mkdir("/d")
     assert manifests.load(disk, "/d") is None
     assert base.load(disk, "/d/etcd.base") is None
 
 
-def test_a_sealed_file_of_the_very_next_version_is_refused() -> None:
+def test_a_checksummed_file_of_the_next_version_is_refused() -> None:
     disk = SimulatedDisk(Random(0))
     disk.mkdir("/d")
     store_sealed(disk, "/d/file", b"KIND", 2, b"body")

@@ -1,4 +1,4 @@
-"""Rule 12, byte by byte: a damaged log is refused by name, or only what nobody was told is gone."""
+"""Damage at every byte of the log is refused, or loses only unacknowledged data."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def scene() -> DrivenLog:
 
 
 def after_install() -> DrivenLog:
-    """Return a log that was begun anew behind a received snapshot, its predecessors removed."""
+    """Return a log that was restarted after a received snapshot, without its earlier segments."""
     log = DrivenLog(SimulatedDisk(Random(3)))
     log.append(1, 1, [b"old" * 50, b"older" * 60])
     log.install(40, 2)
@@ -52,7 +52,7 @@ SCENES = {"grown": scene, "installed": after_install}
 
 
 def content(disk: SimulatedDisk) -> Expected:
-    """Start on ``disk`` and return what is there; raises what a server would stop with."""
+    """Recover the log on ``disk`` and return its content. Raises the errors of a server's start."""
     found = manifest.load(disk, DIRECTORY)
     if found is None:
         raise CorruptFile(path=f"{DIRECTORY}/manifest", detail="missing")
@@ -64,7 +64,10 @@ def content(disk: SimulatedDisk) -> Expected:
 
 
 def try_start(disk: SimulatedDisk, path: str) -> Expected | None:
-    """Return what a start finds, None if it is refused: by name, and with nothing changed."""
+    """Return the recovered content, or None if the start is refused.
+
+    A refusal must name the file and change nothing.
+    """
     before = disk.files()
     try:
         return content(disk)
@@ -81,7 +84,7 @@ def newest_segment(disk: SimulatedDisk) -> str:
 
 
 def places(length: int, used: int, step: int) -> Iterator[int]:
-    """Return offsets: with a step above 1 all of the first and last bytes used, and samples."""
+    """Return the offsets to damage: the first and last used bytes, and every ``step``-th."""
     edges = {*range(min(64, length)), *range(max(0, used - 48), min(used + 8, length))}
     yield from sorted(edges | set(range(0, length, step)))
 
@@ -111,7 +114,7 @@ def test_a_flipped_byte_is_refused_or_was_never_written(name: str, step: int) ->
 
 @pytest.mark.parametrize("name", SCENES)
 @pytest.mark.parametrize("step", [SAMPLED, EVERYTHING])
-def test_a_file_of_any_shorter_length_is_refused(name: str, step: int) -> None:
+def test_a_truncated_file_is_refused(name: str, step: int) -> None:
     disk = SCENES[name]().disk
     whole = content(disk.copy(Random(0)))
     for path, data in disk.files().items():
@@ -124,7 +127,7 @@ def test_a_file_of_any_shorter_length_is_refused(name: str, step: int) -> None:
 
 
 @pytest.mark.parametrize("name", SCENES)
-def test_a_file_that_is_gone_is_refused(name: str) -> None:
+def test_a_missing_file_is_refused(name: str) -> None:
     disk = SCENES[name]().disk
     whole = content(disk.copy(Random(0)))
     newest = newest_segment(disk)
@@ -133,15 +136,15 @@ def test_a_file_that_is_gone_is_refused(name: str) -> None:
         damaged.unlink(path)
         found = try_start(damaged, path)
         if path == newest and found is not None:
-            # DESIGN.md, not decidable: nothing else names the newest segment.
+            # Undetectable (see DESIGN.md): nothing else refers to the newest segment.
             assert name == "grown"
             assert found.last < whole.last
             continue
         assert found is None or (path.endswith(".tmp") and found == whole), path
 
 
-def test_a_zeroed_sector_takes_at_most_what_ends_in_the_last_one() -> None:
-    """DESIGN.md, not decidable: zeros in the last batch look like a write the crash cut short."""
+def test_a_zeroed_sector_loses_data_only_if_it_is_the_last_one() -> None:
+    """This is undetectable (see DESIGN.md): zeros in the last batch look like a torn write."""
     log = scene()
     disk = log.disk
     whole = content(disk.copy(Random(0)))
@@ -181,7 +184,7 @@ def torn(seed: int) -> tuple[SimulatedDisk, Expected, Expected]:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("step", [pytest.param(31, id="sampled"), EVERYTHING])
-def test_a_flipped_byte_beside_a_torn_batch_takes_nothing_acknowledged(
+def test_a_flipped_byte_next_to_a_torn_batch_loses_nothing_acknowledged(
     seed: int, step: int
 ) -> None:
     disk, before, after = torn(seed)
@@ -206,7 +209,7 @@ def test_a_flipped_byte_beside_a_torn_batch_takes_nothing_acknowledged(
     assert refused
 
 
-def test_the_model_is_what_was_written() -> None:
+def test_the_model_matches_the_written_log() -> None:
     for build in SCENES.values():
         log = build()
         expected = log.before

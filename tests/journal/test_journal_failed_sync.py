@@ -1,6 +1,6 @@
 """A sync fails or the process is killed, the next process starts, and power is lost later.
 
-Whatever a start has found and acted on must survive that power cut, although it may have come from
+Everything that a start has read and acted on must survive that power failure, even if it came from
 the page cache.
 """
 
@@ -74,7 +74,7 @@ def test_writes_after_a_failure_of_any_sync_survive_a_power_cut(seed: int) -> No
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_what_a_killed_process_left_survives_a_power_cut_in_the_next_start(seed: int) -> None:
+def test_data_left_by_a_killed_process_survives_a_power_cut_in_the_next_start(seed: int) -> None:
     for cut in range(CHANGES):
         random = Random(1000 * seed + cut)
         disk = SimulatedDisk(random)
@@ -122,7 +122,7 @@ def test_a_torn_tail_that_was_erased_only_in_the_page_cache_does_not_return() ->
         disk.kill()
         restart(log)
         torn += not log.before.entries
-        log.append(log.before.last + 1, 1, [b"y" * 6000])  # begins a segment, and closes this one
+        log.append(log.before.last + 1, 1, [b"y" * 6000])  # starts a new segment
         append_and_lose_power(log)
     assert torn > 10
 
@@ -212,7 +212,7 @@ def test_the_copy_of_the_checksums_replaces_a_missing_file() -> None:
     ],
     ids=["identity", "token", "document"],
 )
-def test_a_small_file_that_a_start_has_found_survives_a_power_cut(
+def test_a_state_file_read_at_startup_survives_a_power_cut(
     store: Callable[[DataDir], None], skipped: int
 ) -> None:
     disk = SimulatedDisk(NothingSurvives())

@@ -31,7 +31,7 @@ def _fill_greedily(disk: SimulatedDisk) -> None:
 
 
 def _prepare(storage: RaftStorage) -> None:
-    """Make a spare, as far as there is space."""
+    """Prepare a spare segment, as far as space permits."""
     try:
         while storage.prepare():
             pass
@@ -73,7 +73,7 @@ def test_a_write_that_lacks_space_has_no_effect(seed: int) -> None:
 
 
 def _cut_power_in_cleanup(log: DrivenLog, random: Random) -> None:
-    """Afterwards the log has the failed batch whole, or not at all."""
+    """Cut the power during the cleanup. The failed batch must then be complete or absent."""
     log.disk.cut_power_at = log.disk.changes + random.randrange(2)
     with pytest.raises(PowerCut):
         log.storage.write([AppendBatch()])
@@ -115,7 +115,7 @@ def test_the_log_continues_in_its_own_blocks_while_another_program_takes_all_spa
     assert log.storage.last_index() == 199
 
 
-def test_the_spare_segment_outlasts_restarts_on_a_full_disk() -> None:
+def test_the_spare_segment_survives_restarts_on_a_full_disk() -> None:
     log = DrivenLog(_disk())
     _prepare(log.storage)
     _fill_greedily(log.disk)

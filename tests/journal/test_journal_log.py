@@ -1,4 +1,4 @@
-"""What the Raft core may rely on when it reads the log."""
+"""The guarantees of the log that the Raft core relies on."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_all_batches_of_one_call_cost_one_write_and_one_sync(
     assert [line.split()[0] for line in disk.trace] == ["pwrite", "fdatasync"]
 
 
-def test_a_moved_commit_index_alone_costs_nothing_and_goes_with_the_next_write(
+def test_a_commit_index_alone_is_deferred_to_the_next_write(
     disk: SimulatedDisk, storage: RaftStorage
 ) -> None:
     append(storage, *entries(1, 2), state=HardState(1, 1, 0))
@@ -131,7 +131,7 @@ def test_entries_stop_before_the_size_limit_but_return_one(storage: RaftStorage)
         assert len(storage.entries(first, 20, NO_LIMIT)) == 20 - first
 
 
-def test_positions_outside_the_log_are_named(storage: RaftStorage) -> None:
+def test_positions_outside_the_log_raise_specific_errors(storage: RaftStorage) -> None:
     append(storage, *entries(1, 5), state=HardState(1, 1, 5))
     storage.publish_compact(storage.compact(Manifest(1, 3, 1, ConfState((1, 2)))))()
     assert (storage.first_index(), storage.last_index(), storage.term(3)) == (4, 5, 1)
@@ -176,7 +176,7 @@ def test_an_installed_snapshot_restarts_the_log_and_keeps_the_vote(
     assert read_all(reopened) == entries(101, 102, term=3)
 
 
-def test_a_log_that_disagrees_with_the_manifest_is_begun_anew(disk: SimulatedDisk) -> None:
+def test_a_log_that_disagrees_with_the_manifest_is_restarted(disk: SimulatedDisk) -> None:
     storage = RaftStorage.open(disk, LOG, START, SMALL)
     append(storage, *entries(1, 9), state=HardState(4, 2, 1))
     disk.crash()
@@ -247,7 +247,7 @@ def test_every_failing_operation_stops_the_log(disk: SimulatedDisk, operation: s
         storage.compact(Manifest(1, 15, 1, ConfState((1,))))
 
 
-def test_a_log_that_a_snapshot_can_not_replace_is_stopped(
+def test_a_failed_snapshot_installation_stops_the_log(
     disk: SimulatedDisk, storage: RaftStorage
 ) -> None:
     append(storage, *entries(1, 3))
@@ -319,4 +319,4 @@ def test_many_entries_cost_little_memory() -> None:
     finally:
         tracemalloc.stop()
     assert index.last == count
-    assert held_bytes / count < 30  # 24, and the room that arrays keep to grow
+    assert held_bytes / count < 30  # 24 bytes, plus the arrays' spare capacity

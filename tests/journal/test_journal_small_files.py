@@ -1,4 +1,4 @@
-"""Each small file of a data directory: damaged, absent, newer. Refused by name, and unchanged."""
+"""A damaged, missing or newer state file is refused with its name, and left unchanged."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ START = Manifest(3, 70, 4, ConfState((1, 2), (1,), (5,)), b"catalogue")
 
 
 def member() -> SimulatedDisk:
-    """Return a disk with everything that belongs to a member."""
+    """Return a disk with a member's complete data directory."""
     disk = SimulatedDisk(Random(0))
     directory = DataDir.open(disk, "/d")
     directory.store_token("open-sesame")
@@ -56,7 +56,7 @@ def refused(disk: SimulatedDisk, path: str, kind: type[Fatal]) -> str:
 
 
 @pytest.mark.parametrize("path", SMALL)
-def test_every_bit_counts(path: str) -> None:
+def test_any_flipped_bit_is_refused(path: str) -> None:
     disk = member()
     for offset in range(len(disk.files()[path])):
         for bit in range(8):
@@ -66,7 +66,7 @@ def test_every_bit_counts(path: str) -> None:
 
 
 @pytest.mark.parametrize("path", SMALL)
-def test_every_length_counts(path: str) -> None:
+def test_any_wrong_length_is_refused(path: str) -> None:
     disk = member()
     length = len(disk.files()[path])
     for shorter in range(length):
@@ -124,15 +124,15 @@ def test_a_file_of_a_newer_version_is_refused_unchanged(path: str) -> None:
     assert "found=2, supported=1" in refused(disk, path, NewerFormat)
 
 
-def test_databases_without_an_identity_are_never_taken_for_a_new_directory() -> None:
+def test_databases_without_an_identity_are_not_mistaken_for_a_new_directory() -> None:
     disk = member()
     disk.unlink("/d/identity.json")
     assert "missing" in refused(disk, "/d/identity.json", CorruptFile)
     DataDir.open(member(), "/d").close()
 
 
-def test_a_set_up_that_was_cut_short_may_begin_again() -> None:
+def test_an_interrupted_initialization_can_start_over() -> None:
     disk = member()
     disk.unlink("/d/identity.json")
-    disk.unlink("/d/db/3/etcd.base")  # set-up makes the directory of the first generation
+    disk.unlink("/d/db/3/etcd.base")  # initialization creates the first generation's directory
     assert DataDir.open(disk, "/d").identity is None

@@ -1,4 +1,4 @@
-"""The log and the seam on the machine's own file system."""
+"""The log and the disk seam on the real file system."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def test_a_log_survives_restarts_rolls_and_compaction(tmp_path: Path) -> None:
     assert len(list((tmp_path / "raft").iterdir())) < 6
 
 
-def test_who_drops_a_part_of_the_log_is_not_kept_by_closing_its_files(
+def test_dropping_segments_does_not_block_on_closing_their_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The system frees the blocks of a removed file then, which takes long on a busy disk."""
+    """Closing a removed file frees its blocks, which is slow on a busy disk."""
     storage = RaftStorage.open(OsDisk(), str(tmp_path / "raft"), START, SMALL)
     for index in range(1, 21):
         entry = Entry(1, index, EntryKind.NORMAL, bytes(3000))

@@ -1,4 +1,4 @@
-"""The simulated disk keeps at a power cut what a real one may keep, and nothing else."""
+"""After a power failure, the simulated disk retains only what a real disk may retain."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def sectors(content: bytes) -> set[bytes]:
     return {content[at : at + SECTOR_BYTES] for at in range(0, len(content), SECTOR_BYTES)}
 
 
-def test_a_file_removed_before_any_sync_comes_back_as_uncertain_as_any_other() -> None:
+def test_a_file_removed_before_any_sync_may_reappear_with_any_content() -> None:
     found: list[bytes | None] = []
     for seed in range(300):
         disk = disk_with(Random(seed))
@@ -54,7 +54,7 @@ def test_a_file_removed_before_any_sync_comes_back_as_uncertain_as_any_other() -
 
 @pytest.mark.parametrize("removed", [False, True])
 @pytest.mark.parametrize("named", [False, True])
-def test_the_worst_power_cut_leaves_what_was_synced(removed: bool, named: bool) -> None:
+def test_the_worst_power_cut_keeps_synced_data(removed: bool, named: bool) -> None:
     disk = disk_with(NothingSurvives())
     write(disk, sync=True)
     if named:
@@ -66,16 +66,16 @@ def test_the_worst_power_cut_leaves_what_was_synced(removed: bool, named: bool) 
     assert disk.files() == ({PATH: CONTENT} if named else {})
 
 
-def test_bytes_never_synced_are_gone_at_the_worst_power_cut_even_if_the_name_is_durable() -> None:
+def test_the_worst_power_cut_loses_unsynced_bytes_even_if_the_name_is_durable() -> None:
     disk = disk_with(NothingSurvives())
     write(disk, sync=False)
     disk.sync_dir("/d")
     disk.unlink(PATH)
     disk.crash()
-    assert not any(disk.files()[PATH])  # the length may be there, as zeros
+    assert not any(disk.files()[PATH])  # the length may survive, filled with zeros
 
 
-def test_a_rename_that_is_not_durable_leaves_the_old_or_the_new_file_whole() -> None:
+def test_an_unsynced_rename_leaves_the_complete_old_or_new_file() -> None:
     seen: set[bytes] = set()
     for seed in range(100):
         disk = disk_with(Random(seed))

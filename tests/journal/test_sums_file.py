@@ -1,4 +1,4 @@
-"""The file of checksums: what was stored comes back, or nothing does."""
+"""The checksum file returns exactly the stored checksums, or none."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def disk_of(seed: int) -> SimulatedDisk:
 
 
 def change(rng: random.Random, sums: array[int]) -> set[int]:
-    """Write some pages, as a checkpoint does; the file may become longer or shorter."""
+    """Change some pages as a checkpoint does. The file may grow or shrink."""
     page_count = max(1, len(sums) + rng.choice((-30, -1, 0, 0, 1, 40, 400)))
     added = range(len(sums) + 1, page_count + 1)
     del sums[page_count:]
@@ -32,11 +32,11 @@ def change(rng: random.Random, sums: array[int]) -> set[int]:
     changed = {rng.randrange(1, page_count + 1) for _ in range(rng.randrange(40))} | {*added}
     for number in changed:
         sums[number - 1] = rng.randrange(1, 1 << 32)
-    return changed | {page_count + 5}  # written, and cut off before it was stored
+    return changed | {page_count + 5}  # written, but truncated before it was stored
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_what_was_stored_is_loaded(seed: int) -> None:
+def test_stored_checksums_are_loaded(seed: int) -> None:
     rng, disk, sums = random.Random(seed), disk_of(seed), array("I")
     file = SumsFile(disk, PATH)
     for index in range(1, 80):
@@ -78,11 +78,11 @@ def put(disk: SimulatedDisk, path: str, data: bytes) -> None:
 
 
 @pytest.mark.parametrize("damaged_path", [PATH, COPY])
-def test_any_changed_byte_in_one_of_the_two_files_costs_nothing(damaged_path: str) -> None:
-    """And both are whole again at once, so the next one may be in the other file."""
+def test_any_changed_byte_in_one_of_the_two_files_loses_nothing(damaged_path: str) -> None:
+    """Both files are repaired immediately, so the next damage may be in the other file."""
     rng, disk, sums = random.Random(1), disk_of(1), array("I")
     file = SumsFile(disk, PATH)
-    for index in (1, 2, 3, 3):  # the last one is about the same entries, as what a check learns
+    for index in (1, 2, 3, 3):  # the last has the same base, as after computing missing checksums
         file.store(BaseIndex(index, index), sums, change(rng, sums))
     whole = disk.read(PATH)
     assert disk.read(COPY) == whole
@@ -99,7 +99,7 @@ def test_any_changed_byte_in_one_of_the_two_files_costs_nothing(damaged_path: st
     assert disk.read(PATH) == disk.read(COPY)
 
 
-def test_a_full_disk_keeps_nobody_from_loading_what_is_whole() -> None:
+def test_a_full_disk_does_not_prevent_loading_valid_checksums() -> None:
     rng, disk, sums = random.Random(1), disk_of(1), array("I")
     SumsFile(disk, PATH).store(BaseIndex(1, 1), sums, change(rng, sums))
     put(disk, PATH, b"DQPS")
@@ -115,7 +115,7 @@ def test_a_full_disk_keeps_nobody_from_loading_what_is_whole() -> None:
     assert SumsFile(disk, PATH).load(BaseIndex(2, 2)) == sums
 
 
-def test_any_changed_byte_in_both_files_is_noticed() -> None:
+def test_any_changed_byte_in_both_files_is_detected() -> None:
     rng, disk, sums = random.Random(1), disk_of(1), array("I")
     file = SumsFile(disk, PATH)
     for index in range(1, 4):
@@ -131,8 +131,8 @@ def test_any_changed_byte_in_both_files_is_noticed() -> None:
         assert file.damage == "made anew from the pages as they are"
 
 
-def test_sums_of_an_older_state_are_not_taken_for_the_present() -> None:
-    """As when a version that knows of no checksums has written the database since."""
+def test_checksums_of_an_older_state_are_ignored() -> None:
+    """This happens when a version without checksums has written the database since."""
     disk, sums = disk_of(1), array("I", [1, 2, 3])
     SumsFile(disk, PATH).store(BaseIndex(7, 5), sums, ())
     assert SumsFile(disk, PATH).load(BaseIndex(9, 5)) == sums, "nothing has changed since"
@@ -142,7 +142,7 @@ def test_sums_of_an_older_state_are_not_taken_for_the_present() -> None:
     assert SumsFile(disk, "/db/none.sums").load(BaseIndex(1, 1)) is None
 
 
-def test_the_note_of_the_last_entry_is_kept_with_the_base_that_it_belongs_to() -> None:
+def test_the_entry_metadata_is_stored_with_its_base() -> None:
     disk, sums = disk_of(1), array("I", [1, 2, 3])
     file = SumsFile(disk, PATH)
     file.store(BaseIndex(7, 5, b"five"), sums, ())
@@ -151,6 +151,6 @@ def test_the_note_of_the_last_entry_is_kept_with_the_base_that_it_belongs_to() -
         found = SumsFile(disk, PATH)
         assert found.load(base) == sums
         assert found.note == note
-    older = SumsFile(disk, PATH)  # one that knows of no notes has written since
+    older = SumsFile(disk, PATH)  # a version without entry metadata has written since
     older.load(BaseIndex(12, 11))
     assert older.note == b""

@@ -1,4 +1,4 @@
-"""Pages that a checkpoint writes over, kept for a start after a crash."""
+"""The undo file saves the pages that a checkpoint overwrites, for recovery after a crash."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def found(disk: SimulatedDisk, base: int) -> dict[int, bytes]:
     return dict(UndoFile(disk, PATH, PAGE).images(base))
 
 
-def test_pages_are_there_after_a_power_cut_and_only_for_their_base() -> None:
+def test_pages_survive_a_power_cut_and_are_valid_only_for_their_base() -> None:
     world = disk()
     undo = UndoFile(world, PATH, PAGE)
     assert found(world, 7) == {}
@@ -38,8 +38,8 @@ def test_pages_are_there_after_a_power_cut_and_only_for_their_base() -> None:
     assert found(world, 8) == {}
 
 
-def test_what_was_saved_first_counts_until_the_base_moves() -> None:
-    """A checkpoint that did not end has written over it since."""
+def test_the_first_saved_image_is_kept_until_the_base_changes() -> None:
+    """An incomplete checkpoint may have overwritten the page since."""
     world = disk()
     undo = UndoFile(world, PATH, PAGE)
     undo.save(7, [1, 2], page)
@@ -61,7 +61,7 @@ def test_a_page_that_the_file_does_not_have_is_left_out() -> None:
     assert found(world, 7) == {2: page(2)}
 
 
-def test_a_cut_at_any_operation_leaves_whole_pages_of_the_base_or_none() -> None:
+def test_a_power_cut_at_any_operation_leaves_complete_pages_or_none() -> None:
     for cut in range(9):
         world = disk()
         undo = UndoFile(world, PATH, PAGE)
@@ -77,7 +77,7 @@ def test_a_cut_at_any_operation_leaves_whole_pages_of_the_base_or_none() -> None
             assert len(found(world, 8)) == 899
 
 
-def test_a_failing_disk_is_told() -> None:
+def test_a_disk_error_is_reported() -> None:
     world = disk()
     undo = UndoFile(world, PATH, PAGE)
     undo.save(7, [1], page)

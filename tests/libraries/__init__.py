@@ -1,1 +1,1 @@
-"""Libraries for SQLite, used as their own manuals say, on servers whose leader is killed."""
+"""SQLite libraries, used as their manuals describe, on a cluster whose leader is killed."""

@@ -1,4 +1,4 @@
-"""A program with Celery's tasks, for its worker and for who wants something done."""
+"""A Celery application, shared by its worker and by the test that submits tasks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One cluster for all libraries, a database for each, and the death of its leader."""
+"""One cluster for all libraries, a database for each test, and fixtures that kill the leader."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from tests.kit import dialects
 from tests.kit.processes import Cluster
 
-STEPS_BETWEEN = 10  # so that no death finds a program that only begins
+STEPS_BETWEEN = 10  # so that the leader is not killed while a program is still starting
 
 
 @pytest.fixture(scope="package")
@@ -23,7 +23,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def url(cluster: Cluster, request: pytest.FixtureRequest) -> str:
-    """A database of the test's own, made by the first connection."""
+    """The URL of the test's own database, which the first connection creates."""
     name = request.function.__name__.removeprefix("test_")
     hosts = "&".join(f"host={address}" for address in cluster.endpoints)
     return f"dqlite:///{name}?create=true&{hosts}"
@@ -31,7 +31,7 @@ def url(cluster: Cluster, request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def kill_leader(cluster: Cluster) -> Iterator[Callable[[], None]]:
-    """Kill the leader, and start it again as soon as there is another."""
+    """A function that kills the leader, and restarts it once another member leads."""
 
     def kill() -> None:
         leader = cluster.wait_leader()
@@ -46,7 +46,7 @@ def kill_leader(cluster: Cluster) -> Iterator[Callable[[], None]]:
 
 @pytest.fixture
 def steps(kill_leader: Callable[[], None]) -> Callable[[], Iterator[int]]:
-    """Give numbers for a program's steps, amid which the leader is killed twice."""
+    """A generator of step numbers for a program, during which the leader is killed twice."""
 
     def numbers() -> Iterator[int]:
         number = count()

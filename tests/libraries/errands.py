@@ -1,4 +1,4 @@
-"""A program with huey's tasks, for ``huey_consumer`` and for who wants something done."""
+"""A huey application, shared by ``huey_consumer`` and by the test that submits tasks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How peewee is given a driver of another's, for whatever rests on it."""
+"""A peewee database class for this driver, for peewee and libraries built on it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import dqlite_py
 
 
 class DqliteDatabase(SqliteDatabase):  # type: ignore[misc]
-    """A database of a cluster, by its URL."""
+    """A peewee database that connects to a cluster by URL."""
 
     def _connect(self) -> Any:
         return dqlite_py.connect(self.database, isolation_level=None, foreign_keys=True)

@@ -1,4 +1,4 @@
-"""Alembic's batch mode, which makes a table anew and copies its rows."""
+"""Alembic's batch mode, which recreates a table and copies its rows."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def downgrade():
 """
 
 
-def test_migrations_there_and_back_keep_all_rows(
+def test_upgrade_and_downgrade_keep_all_rows(
     url: str, steps: Callable[[], Iterator[int]], tmp_path: Path
 ) -> None:
     (tmp_path / "versions").mkdir()

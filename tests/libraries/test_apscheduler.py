@@ -29,7 +29,7 @@ def ring(bell: str) -> None:
 def test_each_job_is_run_once(url: str, steps: Callable[[], Iterator[int]]) -> None:
     scheduler = BackgroundScheduler(
         jobstores={"default": SQLAlchemyJobStore(url=url)},
-        job_defaults={"misfire_grace_time": None},  # late is better than never
+        job_defaults={"misfire_grace_time": None},  # run jobs however late they are
     )
     failed: list[object] = []
     scheduler.add_listener(failed.append, EVENT_JOB_ERROR | EVENT_JOB_MISSED)

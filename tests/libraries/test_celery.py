@@ -21,8 +21,8 @@ from tests.kit.processes import spawn
 pytestmark = [
     pytest.mark.process,
     pytest.mark.long,
-    pytest.mark.timeout(300),  # the worker looks for a task once a second
-    pytest.mark.filterwarnings("ignore:The ``noload``"),  # which kombu uses
+    pytest.mark.timeout(300),  # the worker polls once a second
+    pytest.mark.filterwarnings("ignore:The ``noload``"),  # kombu uses it
 ]
 
 

@@ -1,4 +1,4 @@
-"""dataset, which makes tables of what it is given."""
+"""dataset, which creates tables from the rows that it is given."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ dataset = require_module("dataset")
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
 
-def test_rows_make_their_table(url: str, steps: Callable[[], Iterator[int]]) -> None:
+def test_inserted_rows_create_their_table(url: str, steps: Callable[[], Iterator[int]]) -> None:
     db = dataset.connect(url)
     table = db["lamp"]
     for number in steps():

@@ -62,7 +62,7 @@ def application(url: str) -> flask.Flask:
     return app
 
 
-def test_users_who_sign_up_at_once_are_there(url: str, steps: Callable[[], Iterator[int]]) -> None:
+def test_concurrent_sign_ups_are_all_stored(url: str, steps: Callable[[], Iterator[int]]) -> None:
     app = application(url)
 
     def sign_up(name: str) -> int:

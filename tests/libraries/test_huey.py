@@ -1,4 +1,4 @@
-"""huey: tasks that wait in the database, and a consumer that does them."""
+"""huey, with its task queue in the database and a consumer process."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.kit.processes import spawn
 pytestmark = pytest.mark.process
 
 
-def test_each_task_is_done_once(
+def test_each_task_runs_once(
     url: str,
     steps: Callable[[], Iterator[int]],
     tmp_path: Path,
@@ -43,7 +43,7 @@ def test_each_task_is_done_once(
         finally:
             consumer.terminate()
             consumer.wait(20)
-    # Where another worker has taken the task meanwhile, this one asks again.
+    # A worker logs an error and retries if another worker has taken the task first.
     told = log.read_text()
     assert told.count(" ERROR:") == told.count(":Error reading from queue"), told
     assert squares == [number * number for number in range(len(squares))]

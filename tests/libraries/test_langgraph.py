@@ -1,4 +1,4 @@
-"""LangGraph: what its graphs remember between two steps."""
+"""LangGraph, with the checkpoints of its graphs in the database."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def graph(saver: Any) -> Any:
     return made.compile(checkpointer=saver)
 
 
-def test_a_graph_goes_on_where_it_was(url: str, steps: Callable[[], Iterator[int]]) -> None:
+def test_a_graph_resumes_from_its_checkpoint(url: str, steps: Callable[[], Iterator[int]]) -> None:
     thread: Any = {"configurable": {"thread_id": "one"}}
     with dqlite_py.connect(url) as connection:
         summing = graph(SqliteSaver(connection))

@@ -1,4 +1,4 @@
-"""What docs/libraries.md tells people to type, typed."""
+"""The examples in docs/libraries.md work as written."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.kit.requirements import require_module, requires
 pytestmark = pytest.mark.process
 
 
-def test_the_page_of_libraries_does_what_it_says(tmp_path: Path) -> None:
+def test_the_examples_of_the_libraries_page_run(tmp_path: Path) -> None:
     for library in ("peewee", "huey", "tortoise"):
         require_module(library)
     requires(*PAGE_REQUIREMENTS)

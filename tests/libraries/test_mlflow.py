@@ -1,4 +1,4 @@
-"""MLflow's tracking: it takes the URLs of databases that it knows, and ours says it is SQLite's."""
+"""MLflow's tracking store, which accepts only known URL schemes; this one passes as SQLite."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.kit.processes import REPOSITORY
 from tests.kit.requirements import require_module
 
 require_module("mlflow")
-pytestmark = [pytest.mark.process, pytest.mark.long]  # it migrates through all its versions
+pytestmark = [pytest.mark.process, pytest.mark.long]  # it runs all of its migrations
 STEPS = 30
 PROGRAM = f"""
 import sys

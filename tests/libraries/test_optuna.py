@@ -1,4 +1,4 @@
-"""Optuna's way to many processes: one study in a database that all of them know."""
+"""Optuna's distributed optimization: several processes share one study in the database."""
 
 from __future__ import annotations
 

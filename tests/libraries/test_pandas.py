@@ -1,4 +1,4 @@
-"""Data frames to tables and back, as pandas' guide to SQL has it."""
+"""Data frames written to tables and read back, as in the SQL guide of pandas."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.process
 ROWS = 100
 
 
-def test_frames_come_back_as_they_went(url: str, steps: Callable[[], Iterator[int]]) -> None:
+def test_data_frames_round_trip(url: str, steps: Callable[[], Iterator[int]]) -> None:
     engine = create_engine(url)
     frames = []
     for number in steps():

@@ -1,4 +1,4 @@
-"""peewee, whose databases connect by a method that its manual lets others have their own of."""
+"""peewee, through the documented way to override how a database connects."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Pet(peewee.Model):
         database = db
 
 
-def test_people_keep_their_pets(url: str, steps: Callable[[], Iterator[int]]) -> None:
+def test_peewee_models_keep_their_relations(url: str, steps: Callable[[], Iterator[int]]) -> None:
     db.initialize(DqliteDatabase(url))
     with db:
         db.create_tables([Person, Pet])

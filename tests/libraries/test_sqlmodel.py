@@ -27,7 +27,7 @@ class Hero(SQLModel, table=True):
     team_id: int | None = Field(default=None, foreign_key="team.id")
 
 
-def test_heroes_keep_their_teams(url: str, steps: Callable[[], Iterator[int]]) -> None:
+def test_sqlmodel_models_keep_their_relations(url: str, steps: Callable[[], Iterator[int]]) -> None:
     engine = create_engine(url)
     SQLModel.metadata.create_all(engine)
     for number in steps():

@@ -1,4 +1,4 @@
-"""Tortoise ORM on an engine of a few lines."""
+"""Tortoise ORM with a small custom engine."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Game(Model):
     cup: fields.ForeignKeyRelation[Cup] = fields.ForeignKeyField("models.Cup", "games")
 
 
-def test_games_belong_to_a_cup(url: str, steps: Callable[[], Iterator[int]]) -> None:
+def test_tortoise_models_keep_their_relations(url: str, steps: Callable[[], Iterator[int]]) -> None:
     connection = {"engine": "tests.libraries.tortoise_engine", "credentials": {"file_path": url}}
     apps = {"models": {"models": [__name__], "default_connection": "default"}}
 

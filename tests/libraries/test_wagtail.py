@@ -1,4 +1,4 @@
-"""Wagtail, which keeps a tree of pages and an index to search them."""
+"""Wagtail, which stores a tree of pages and a search index."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DATABASES = {{
     }}
 }}
 """
-# Adds pages until it is told to stop, each below the one before, or below the first again.
+# Adds pages until it is stopped, each below the previous page or below the first.
 EDITOR = """
 import pathlib
 from home.models import HomePage
@@ -44,7 +44,7 @@ assert Page.find_problems() == ([],) * 5, Page.find_problems()
 """
 
 
-def test_a_tree_of_pages_stays_whole(
+def test_the_page_tree_stays_consistent(
     cluster: Cluster, kill_leader: Callable[[], None], tmp_path: Path
 ) -> None:
     def run(*command: str) -> None:

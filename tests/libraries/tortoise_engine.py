@@ -1,4 +1,4 @@
-"""Tortoise's engine for SQLite on a connection of ours."""
+"""Tortoise's SQLite engine on a connection of this driver."""
 
 from __future__ import annotations
 

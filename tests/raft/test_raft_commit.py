@@ -1,4 +1,4 @@
-"""What may be counted as committed, and what may be overwritten."""
+"""The rules for committing and overwriting log entries."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
 
 
 def test_entry_of_earlier_term_is_not_committed_by_counting() -> None:
-    """Figure 8: an entry of term 2 on a majority is committed only below one of the own term."""
+    """Figure 8: an entry of term 2 on a majority commits only with an entry of the current term."""
     cluster = Cluster(
         voters=(1, 2, 3, 4, 5),
         logs={1: [1, 2], 2: [1, 2], 3: [1], 4: [1], 5: [1]},
@@ -44,7 +44,7 @@ def test_entry_of_earlier_term_is_not_committed_by_counting() -> None:
 
 @pytest.mark.parametrize("reject", [False, True])
 def test_acknowledgement_of_earlier_term_is_ignored(reject: bool) -> None:
-    """A late answer speaks about a log that may have been overwritten since."""
+    """A late response refers to a log that may have been overwritten since."""
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.isolate(1)
@@ -121,7 +121,7 @@ def _append(term: int, index: int, log_term: int, *terms: int, commit: int = 0) 
 
 
 def test_append_of_known_entries_removes_nothing() -> None:
-    """A delayed, shorter append must not cut off what was acknowledged after it."""
+    """A delayed, shorter append must not truncate entries that were acknowledged after it."""
     cluster = Cluster(logs={2: [1, 1, 1]})
     cluster.deliver(_append(1, 1, 1, 1))
     assert cluster.log(2) == [(1, 2), (1, 3), (1, 4)]
@@ -139,7 +139,7 @@ def test_append_at_or_below_the_commit_index_changes_nothing() -> None:
     cluster = Cluster(logs={2: [1, 1, 1]}, hard_states={2: HardState(1, 0, 3)})
     cluster.deliver(_append(2, 1, 1, 1, 1))
     assert cluster.log(2) == [(1, 2), (1, 3), (1, 4)]
-    assert cluster.network.pop().index == 3  # the commit index is what it can vouch for
+    assert cluster.network.pop().index == 3  # it can vouch only for its commit index
     cluster.deliver(_append(2, 3, 1, 2))
     assert cluster.log(2) == [(1, 2), (1, 3), (2, 4)]
 
@@ -185,7 +185,7 @@ def test_log_that_does_not_match_is_caught_up_by_probing() -> None:
     assert all(leader.progress[member].state is ProgressState.REPLICATE for member in (2, 3))
 
 
-def test_a_commit_index_told_when_asked_is_taken_and_not_answered() -> None:
+def test_a_commit_notice_is_applied_without_a_response() -> None:
     cluster = Cluster(commit_told_when_asked=True)
     leader = cluster.elect(1)
     leader.propose([b"x"])
@@ -201,7 +201,7 @@ def test_a_commit_index_told_when_asked_is_taken_and_not_answered() -> None:
     assert leader.commit_news() == []
 
 
-def test_heartbeats_are_answered_when_that_is_news() -> None:
+def test_heartbeats_request_a_response_only_when_it_is_needed() -> None:
     cluster = Cluster(check_quorum=True)
     leader = cluster.elect(1)
     leader.fit(ELECTION_TICK, answers_are_quick=True)
@@ -230,7 +230,7 @@ def test_heartbeats_are_answered_when_that_is_news() -> None:
     assert want_no_answer() == [False, False]
 
 
-def test_the_next_entry_tells_a_commit_index_too() -> None:
+def test_the_next_entry_also_carries_the_commit_index() -> None:
     cluster = Cluster(commit_told_when_asked=True)
     leader = cluster.elect(1)
     leader.propose([b"x"])
@@ -243,7 +243,7 @@ def test_the_next_entry_tells_a_commit_index_too() -> None:
     assert cluster[2].commit == cluster[3].commit == before
 
 
-def test_a_follower_that_was_behind_makes_the_commit_index_news_again() -> None:
+def test_a_follower_that_catches_up_needs_a_commit_notice() -> None:
     cluster = Cluster(commit_told_when_asked=True)
     leader = cluster.elect(1)
     cluster.isolate(3)
@@ -262,7 +262,7 @@ def test_a_follower_that_was_behind_makes_the_commit_index_news_again() -> None:
     assert cluster[3].commit == leader.commit
 
 
-def test_a_commit_index_is_not_taken_on_a_log_that_may_differ() -> None:
+def test_a_commit_notice_is_ignored_if_the_log_may_differ() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     before = cluster[2].commit
@@ -274,7 +274,7 @@ def test_a_commit_index_is_not_taken_on_a_log_that_may_differ() -> None:
         assert cluster[2].commit == before
 
 
-def test_a_follower_whose_log_lacks_the_entry_is_not_told_that_it_is_committed() -> None:
+def test_a_follower_that_lacks_the_entry_gets_no_commit_notice() -> None:
     cluster = Cluster(commit_told_when_asked=True)
     leader = cluster.elect(1)
     cluster.isolate(3)
@@ -283,14 +283,14 @@ def test_a_follower_whose_log_lacks_the_entry_is_not_told_that_it_is_committed()
     leader.report_unreachable(3)
     storage = cluster.storages[1]
     storage.create_snapshot(leader.commit, cluster.conf_state, b"")
-    storage.compact(leader.commit)  # it needs a snapshot, and news is none
+    storage.compact(leader.commit)  # it needs a snapshot, not a commit notice
     assert [(message.to, message.kind) for message in leader.commit_news()] == [
         (2, MessageKind.COMMIT)
     ]
     assert leader.progress[3].state is ProgressState.PROBE
 
 
-def test_who_does_not_lead_has_no_news() -> None:
+def test_only_a_leader_has_commit_notices() -> None:
     cluster = Cluster(commit_told_when_asked=True)
     leader = cluster.elect(1)
     leader.propose([b"x"])

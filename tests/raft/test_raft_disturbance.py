@@ -1,4 +1,4 @@
-"""What comes late or from outside must not undo what is going well."""
+"""Late messages and messages from outside must not disrupt a healthy cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dqlite_py.raft import (
 from tests.kit.raft_cluster import ELECTION_TICK, Cluster
 
 
-def test_candidate_with_a_good_log_does_not_depose_a_leader_that_is_heard() -> None:
+def test_up_to_date_candidate_does_not_depose_an_active_leader() -> None:
     cluster = Cluster(check_quorum=True)
     leader = cluster.elect(1)
     term = leader.term
@@ -30,7 +30,7 @@ def test_candidate_with_a_good_log_does_not_depose_a_leader_that_is_heard() -> N
     assert {cluster[member].term for member in (1, 2)} == {term}
 
 
-def test_write_report_of_an_earlier_term_says_nothing_about_an_entry_that_came_again() -> None:
+def test_write_report_of_an_earlier_term_does_not_cover_a_resent_entry() -> None:
     cluster = Cluster()
     cluster.slow_disks.add(3)
     log = cluster[3].log

@@ -1,4 +1,4 @@
-"""Limits on what is sent, applied and stored in one piece, and the Ready contract."""
+"""Flow control for sending, applying and storing entries, and the Ready contract."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_window_is_limited_by_count() -> None:
     assert leader.progress[2].is_paused()
 
 
-def test_a_probe_is_repeated_without_what_may_be_on_its_way() -> None:
+def test_a_repeated_probe_omits_entries_that_may_be_in_flight() -> None:
     cluster = Cluster(max_probe_bytes=50)
     leader = cluster.elect(1)
     leader.report_unreachable(2)
@@ -59,7 +59,7 @@ def test_a_probe_is_repeated_without_what_may_be_on_its_way() -> None:
     assert cluster.data(2) == [b"x" * 100]
 
 
-def test_what_is_committed_waits_while_there_are_entries_to_write() -> None:
+def test_committed_entries_wait_while_there_are_entries_to_write() -> None:
     cluster = Cluster(voters=(1,))
     leader = cluster.elect(1)
     cluster.slow_disks.add(1)
@@ -177,7 +177,7 @@ def test_entries_replaced_while_being_written_are_written_again() -> None:
     assert cluster.log(3) == [(2, 2), (3, 3)]
 
 
-def test_application_waits_for_the_member_s_own_disk() -> None:
+def test_applying_waits_for_the_members_own_disk() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.slow_disks.add(1)
@@ -285,7 +285,7 @@ def test_too_many_steps_are_refused() -> None:
 _small = st.lists(st.builds(ConfChangeSingle, st.sampled_from(ConfChangeKind), st.integers(1, 5)))
 
 
-@settings(deadline=None)  # a busy machine is no failure
+@settings(deadline=None)  # a busy machine must not fail the test
 @given(st.lists(_small, max_size=6))
 def test_simple_change_equals_the_same_change_through_a_joint_configuration(
     history: list[list[ConfChangeSingle]],
@@ -313,7 +313,7 @@ def test_simple_change_equals_the_same_change_through_a_joint_configuration(
         configuration, progress = simple, simple_progress
 
 
-def test_stored_values_are_values() -> None:
+def test_stored_types_have_value_semantics() -> None:
     assert Entry(1, 2, EntryKind.NORMAL, b"x") == Entry(1, 2, data=b"x")
     assert len({Entry(1, 2), Entry(1, 2)}) == 1
     with pytest.raises(AttributeError):

@@ -1,4 +1,4 @@
-"""Handing leadership over to a member that lags."""
+"""Leadership transfer to a member that lags."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def test_member_votes_once_a_term_even_across_a_crash() -> None:
     cluster.restart(3)
     rival = Message(MessageKind.VOTE, to=3, from_=2, term=5, log_term=1, index=1)
     cluster.deliver(rival)
-    cluster.deliver(request)  # asked again by the same candidate, it repeats its answer
+    cluster.deliver(request)  # a repeated request from the same candidate gets the same response
     assert [answer.reject for answer in cluster.network] == [False, True, False]
 
 
@@ -43,7 +43,7 @@ def test_vote_is_refused_to_a_shorter_or_older_log() -> None:
         assert cluster.network.pop().reject is not granted
 
 
-def test_answer_counts_once_for_each_voter() -> None:
+def test_vote_response_counts_once_for_each_voter() -> None:
     cluster = Cluster(voters=(1, 2, 3, 4, 5))
     cluster[1].campaign()
     cluster.work(1)
@@ -114,7 +114,7 @@ def test_transfer_brings_a_lagging_member_up_to_date_first() -> None:
     assert leader.lead_transferee == 3
     with pytest.raises(ProposalDropped):
         leader.propose([b"y"])
-    # The appends it missed were lost; the answer to a heartbeat reveals that.
+    # The appends that it missed were lost, which its heartbeat response reveals.
     cluster.tick(1)
     cluster.settle()
     assert cluster[3].role is Role.LEADER
@@ -122,7 +122,7 @@ def test_transfer_brings_a_lagging_member_up_to_date_first() -> None:
     assert cluster.data(3) == [b"x"]
 
 
-def test_transfer_to_a_dead_member_is_given_up() -> None:
+def test_transfer_to_a_dead_member_times_out() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.isolate(3)
@@ -135,7 +135,7 @@ def test_transfer_to_a_dead_member_is_given_up() -> None:
     assert cluster.data(2) == [b"x"]
 
 
-def test_transfer_can_be_asked_of_a_follower() -> None:
+def test_transfer_can_be_requested_on_a_follower() -> None:
     cluster = Cluster()
     cluster.elect(1)
     cluster[2].transfer_leader(3)
@@ -273,7 +273,7 @@ def test_joint_change_needs_both_majorities_and_ends_by_itself() -> None:
     stuck_at = leader.commit
     leader.propose([b"x"])
     cluster.settle()
-    assert leader.commit == stuck_at  # the old majority alone decides nothing any more
+    assert leader.commit == stuck_at  # the old majority alone can no longer commit
     cluster.heal()
     cluster.tick(1)
     cluster.settle()
@@ -281,7 +281,7 @@ def test_joint_change_needs_both_majorities_and_ends_by_itself() -> None:
     assert cluster.data(4) == cluster.data(1)
 
 
-def test_change_that_does_not_fit_leaves_the_configuration_alone() -> None:
+def test_invalid_change_leaves_the_configuration_unchanged() -> None:
     node = Cluster()[1]
     with pytest.raises(InvalidConfChange):
         node.apply_conf_change(ConfChangeV2())
@@ -304,7 +304,7 @@ def test_change_that_could_not_be_applied_is_not_appended(change: ConfChangeV2) 
     assert leader.conf_state == ConfState((1,))
 
 
-def test_empty_change_with_explicit_transition_does_not_pass_for_leaving() -> None:
+def test_empty_change_with_explicit_transition_does_not_leave_the_joint_configuration() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     enter = ConfChangeV2(ConfChangeTransition.JOINT_EXPLICIT)
@@ -328,12 +328,12 @@ def test_acknowledgement_by_a_removed_leader_itself_is_no_error() -> None:
     assert leader.commit == committed
 
 
-def test_who_starts_with_a_majority_campaigns_soon_unless_there_is_a_leader() -> None:
+def test_first_election_is_early_with_a_majority_unless_there_is_a_leader() -> None:
     cluster = Cluster(pre_vote=True, check_quorum=True)
     for member in (1, 2, 3):
         cluster[member].randomized_election_timeout = ELECTION_TICK
     cluster[1].hasten_first_election()
-    assert cluster[1].election_elapsed == 0  # elections would come faster than the clock goes
+    assert cluster[1].election_elapsed == 0  # terms would grow faster than the clock
     cluster[1].term_floor = cluster[2].term_floor = 9
     cluster[1].hasten_first_election()
     for _ in range(2):
@@ -343,7 +343,8 @@ def test_who_starts_with_a_majority_campaigns_soon_unless_there_is_a_leader() ->
     cluster[2].hasten_first_election()
     cluster.tick(2, 2)
     assert cluster[2].role is Role.FOLLOWER
-    # One that starts later and is quicker than the leader's heartbeat wins no vote, and no term.
+    # A member that starts later and campaigns before the leader's heartbeat gets no vote and
+    # changes no term.
     late = cluster.restart(3)
     late.randomized_election_timeout, late.term_floor = ELECTION_TICK, 9
     late.hasten_first_election()

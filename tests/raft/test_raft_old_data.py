@@ -1,4 +1,4 @@
-"""An older copy of a disk is put back: who notices, who goes on, and what nobody may count on."""
+"""Detection of a disk that was restored from an older copy, and which members then stop."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def _heartbeats(cluster: Cluster, leader: int, to: int) -> None:
 
 
 # --- the member whose disk is older ---------------------------------------------------------------
-def test_a_member_that_lost_committed_entries_hears_it_from_its_leader() -> None:
+def test_a_member_that_lost_committed_entries_detects_it_from_a_heartbeat() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     old = _old_copy(cluster, 3, b"a", b"b")
@@ -52,7 +52,7 @@ def test_a_member_that_lost_committed_entries_hears_it_from_its_leader() -> None
     assert found.value.last == old.last_index()
 
 
-def test_what_a_member_no_longer_holds_counts_for_no_majority() -> None:
+def test_entries_that_a_member_has_lost_do_not_count_toward_a_majority() -> None:
     cluster = Cluster(voters=(1, 2, 3, 4, 5))
     leader = cluster.elect(1)
     for absent in (2, 3, 4):
@@ -84,7 +84,7 @@ def test_what_a_member_no_longer_holds_counts_for_no_majority() -> None:
     assert cluster.log(5) == cluster.log(1)
 
 
-def test_a_late_refusal_of_what_was_acknowledged_since_does_no_harm() -> None:
+def test_a_late_rejection_of_entries_acknowledged_since_is_harmless() -> None:
     cluster = Cluster(logs={1: [1, 1], 2: [1, 1], 3: [1]})
     cluster[1].campaign()
     cluster.settle(of_kind(MessageKind.VOTE, MessageKind.VOTE_RESP))
@@ -105,7 +105,7 @@ def test_a_late_refusal_of_what_was_acknowledged_since_does_no_harm() -> None:
     assert cluster.log(3) == cluster.log(1)
 
 
-# --- the member that knows more than those who go on ----------------------------------------------
+# --- the member whose disk is newer than the majority's -------------------------------------------
 def _newer_than_the_others() -> tuple[Cluster, RawNode]:
     """3 has six committed entries; a majority lost all but one of them and elected 1."""
     cluster = Cluster(
@@ -118,7 +118,7 @@ def _newer_than_the_others() -> tuple[Cluster, RawNode]:
     return cluster, leader
 
 
-def test_who_has_committed_what_the_leader_lacks_says_so_at_its_first_append() -> None:
+def test_a_member_with_commits_that_the_leader_lacks_stops_at_the_first_append() -> None:
     cluster, leader = _newer_than_the_others()
     leader.tick()
     cluster.work(1)
@@ -145,7 +145,7 @@ def test_a_leader_survives_an_acknowledgement_beyond_its_log_and_names_the_sende
     _heartbeats(cluster, 1, to=2)
     cluster.settle(lambda message: 3 not in (message.from_, message.to))
     assert leader.commit == leader.last_index
-    # The next it is sent begins at the end of the leader's log, and tells it.
+    # The next append starts at the end of the leader's log, and reveals the conflict.
     cluster.network.clear()
     leader.step(Message(MessageKind.HEARTBEAT_RESP, to=1, from_=3, term=leader.term))
     with pytest.raises(CommittedElsewhere):
@@ -170,7 +170,7 @@ def test_no_read_is_confirmed_against_entries_that_only_the_reader_has(compacted
     assert cluster.reads[3] == []
 
 
-def test_a_snapshot_of_another_past_is_not_taken_for_an_old_one() -> None:
+def test_a_snapshot_of_another_history_is_not_mistaken_for_an_old_one() -> None:
     cluster, leader = _newer_than_the_others()
     snapshot = Snapshot(3, leader.term, ConfState((1, 2, 3)))
     with pytest.raises(CommittedElsewhere):
@@ -179,7 +179,7 @@ def test_a_snapshot_of_another_past_is_not_taken_for_an_old_one() -> None:
         )
 
 
-def test_an_append_that_conflicts_at_the_commit_index_itself_is_noticed() -> None:
+def test_an_append_that_conflicts_at_the_commit_index_itself_is_detected() -> None:
     cluster, leader = _newer_than_the_others()
     end = Message(
         MessageKind.APP,
@@ -194,10 +194,12 @@ def test_an_append_that_conflicts_at_the_commit_index_itself_is_noticed() -> Non
         cluster[3].step(end)
 
 
-# --- votes that were forgotten --------------------------------------------------------------------
+# --- lost votes -----------------------------------------------------------------------------------
 @pytest.mark.parametrize("elections", [1, 5])
-def test_who_may_have_forgotten_votes_elects_above_all_terms_that_were(elections: int) -> None:
-    """1 leads by the votes of 3, which then forgets them; 2, who was away, is elected by 3."""
+def test_a_voter_that_may_have_lost_votes_causes_a_term_above_all_past_terms(
+    elections: int,
+) -> None:
+    """Member 3 elects 1, loses its votes, and then elects 2, which was away."""
     cluster = Cluster(pre_vote=True, check_quorum=True)
     cluster.isolate(2)
     old = copy.deepcopy(cluster.storages[3])
@@ -216,7 +218,8 @@ def test_who_may_have_forgotten_votes_elects_above_all_terms_that_were(elections
     cluster.settle()
     assert second.term == 1000
     cluster.heal()
-    # Else 1 would take its own entry for that of 2, or be the next leader by its later term.
+    # Otherwise 1 would mistake its own entry for that of 2, or win the next election with its later
+    # term.
     with pytest.raises(CommittedElsewhere):
         _heartbeats(cluster, 2, to=1)
         cluster.settle()
@@ -226,7 +229,7 @@ def test_voters_that_have_heard_a_leader_elect_in_the_next_term() -> None:
     cluster = Cluster(pre_vote=True, check_quorum=True)
     term = cluster.elect(1).term
     cluster.isolate(1)
-    for _ in range(10):  # so that its lease is over, not yet its patience
+    for _ in range(10):  # long enough for the lease to expire, but not the election timeout
         cluster[3].tick(term_floor=1000)
     cluster[2].tick(term_floor=1000)
     assert cluster.elect(2).term == term + 1
@@ -242,7 +245,7 @@ def test_two_leaders_of_one_term_are_not_both_followed() -> None:
                 with pytest.raises(ForeignLog, match="voted twice"):
                     cluster[member].step(second)
             else:
-                cluster[member].step(second)  # said already
+                cluster[member].step(second)  # already reported in this term
             cluster.work(member)
     assert not cluster.network
     assert leader.role is Role.LEADER

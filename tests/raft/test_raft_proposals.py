@@ -1,4 +1,4 @@
-"""Proposals, strangers, and members that come back."""
+"""Proposals, messages from unknown members, and members that rejoin."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_uncommitted_limit_is_freed_by_applying() -> None:
     assert len(cluster.data(2)) == 5
 
 
-def test_local_kinds_and_strangers_are_refused() -> None:
+def test_local_message_kinds_and_unknown_senders_are_refused() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     with pytest.raises(LocalMessage):
@@ -84,7 +84,7 @@ def test_partitioned_member_with_pre_vote_does_not_depose_the_leader() -> None:
     assert (leader.role, leader.term, cluster[3].leader_id) == (Role.LEADER, term, 1)
 
 
-def test_member_of_a_later_term_is_not_cut_off_for_ever() -> None:
+def test_member_of_a_later_term_is_not_cut_off_forever() -> None:
     cluster = Cluster(check_quorum=True)
     cluster.elect(1)
     cluster.isolate(3)

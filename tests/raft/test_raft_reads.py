@@ -1,4 +1,4 @@
-"""ReadIndex: a read point is given only when no later leader can have committed more."""
+"""ReadIndex confirms a read only when no newer leader can have committed more."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _lead_without_commit(cluster: Cluster, member: int) -> None:
     assert cluster[member].role is Role.LEADER
 
 
-def test_read_waits_for_a_quorum_that_answers_after_it() -> None:
+def test_read_waits_for_a_quorum_that_responds_after_it() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.tick(1)
@@ -32,7 +32,7 @@ def test_read_waits_for_a_quorum_that_answers_after_it() -> None:
     for heartbeat in earlier:
         cluster.deliver(heartbeat)
     cluster.settle()
-    assert cluster.reads[1] == []  # those answers prove nothing about the present
+    assert cluster.reads[1] == []  # those responses predate the read
     cluster.deliver(later[0])
     cluster.settle()
     assert cluster.reads[1] == [ReadState(leader.commit, b"read")]
@@ -54,7 +54,7 @@ def test_echo_confirms_only_the_reads_before_it() -> None:
     assert [read.context for read in cluster.reads[1]] == [b"first"]
 
 
-def test_read_of_a_lost_term_is_not_answered_in_a_later_one() -> None:
+def test_read_of_a_lost_term_is_not_confirmed_in_a_later_one() -> None:
     cluster = Cluster()
     cluster.elect(1)
     cluster.isolate(1)
@@ -72,7 +72,7 @@ def test_read_of_a_lost_term_is_not_answered_in_a_later_one() -> None:
     assert [read.context for read in cluster.reads[1]] == [b"fresh"]
 
 
-def test_read_on_a_cut_off_leader_is_never_answered() -> None:
+def test_read_on_an_isolated_leader_is_never_confirmed() -> None:
     cluster = Cluster()
     cluster.elect(1)
     cluster.isolate(1)
@@ -129,7 +129,7 @@ def test_followers_and_learners_read_through_the_leader() -> None:
     assert cluster.reads[3] == [ReadState(leader.commit, b"3")]
 
 
-def test_answers_of_learners_confirm_no_read() -> None:
+def test_responses_of_learners_confirm_no_read() -> None:
     cluster = Cluster(voters=(1, 2), learners=(3, 4))
     cluster.elect(1)
     cluster.isolate(2)
@@ -137,7 +137,7 @@ def test_answers_of_learners_confirm_no_read() -> None:
     cluster.settle()
     assert cluster.reads[1] == []
     cluster.heal()
-    cluster.tick(1)  # the next heartbeat asks again
+    cluster.tick(1)  # the next heartbeat repeats the request
     cluster.settle()
     assert len(cluster.reads[1]) == 1
 
@@ -162,7 +162,7 @@ def test_echo_of_an_earlier_term_confirms_no_read() -> None:
     assert cluster.reads[1] == []
 
 
-def test_reads_of_two_members_with_the_same_context_are_both_answered() -> None:
+def test_reads_of_two_members_with_the_same_context_are_both_confirmed() -> None:
     cluster = Cluster()
     cluster.elect(1)
     for member in (1, 2, 3):

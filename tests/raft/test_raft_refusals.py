@@ -1,4 +1,4 @@
-"""What a member does not do: messages for another role, changes that do not fit."""
+"""A member rejects messages for another role and invalid membership changes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_proposal_to_a_candidate_is_dropped() -> None:
     assert cluster.log(1) == []
 
 
-def test_candidate_is_not_told_to_campaign_again() -> None:
+def test_candidate_ignores_timeout_now() -> None:
     cluster = Cluster()
     candidate = cluster[1]
     candidate.campaign()
@@ -66,14 +66,14 @@ def test_pre_vote_of_an_earlier_term_is_refused_with_the_present_one() -> None:
     assert (answer.to, answer.term, answer.reject) == (2, cluster[1].term, True)
 
 
-def test_transfer_asked_of_a_member_without_a_leader_goes_nowhere() -> None:
+def test_transfer_request_without_a_leader_is_ignored() -> None:
     cluster = Cluster()
     cluster[1].transfer_leader(2)
     cluster.work(1)
     assert cluster.network == []
 
 
-def test_follower_forgets_its_leader_unless_reads_rest_on_the_lease() -> None:
+def test_follower_forgets_its_leader_unless_reads_are_lease_based() -> None:
     cluster = Cluster(pre_vote=True, check_quorum=True)
     cluster.elect(1)
     cluster[2].forget_leader()
@@ -105,7 +105,7 @@ def test_proposal_of_an_unreadable_membership_change_is_dropped() -> None:
     assert leader.last_index == before
 
 
-def test_membership_change_beside_data_keeps_its_place_in_the_proposal() -> None:
+def test_membership_change_among_data_entries_keeps_its_position() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     other = Cluster((1,))
@@ -143,7 +143,7 @@ def test_leader_without_voters_commits_nothing() -> None:
     assert JointConfig.of((1, 2, 3)).committed_index({1: 5, 2: 4}) == 4
 
 
-def test_silent_follower_is_named_inactive() -> None:
+def test_silent_follower_is_shown_as_inactive() -> None:
     cluster = Cluster(check_quorum=True)
     leader = cluster.elect(1)
     cluster.isolate(3)
@@ -174,7 +174,7 @@ def test_member_that_is_voter_and_learner_is_an_invariant_violation() -> None:
         changer(ConfState((1, 2), learners=(2,)))
 
 
-def test_log_gives_nothing_from_before_its_start() -> None:
+def test_log_returns_no_entries_before_its_start() -> None:
     log = RaftLog(storage_with(THREE, (1, 1, 1), start=5))
     with pytest.raises(Compacted):
         log.slice(5, 7, NO_LIMIT)
@@ -205,7 +205,7 @@ def test_report_of_another_snapshot_keeps_the_one_being_installed() -> None:
     assert log.snapshot is None
 
 
-def test_memory_storage_refuses_gaps_and_what_it_has_already() -> None:
+def test_memory_storage_refuses_gaps_and_outdated_snapshots() -> None:
     storage = storage_with(THREE, (1, 1, 1), start=5)
     with pytest.raises(InvariantBroken, match="gap"):
         storage.append([Entry(1, 10)])
@@ -232,7 +232,7 @@ def test_compacted_log_without_a_snapshot_stops_the_leader() -> None:
 
 
 def eventful(traced: bool) -> tuple[Cluster, list[Message]]:
-    """Go through what is traced: refusals, a transfer, a snapshot, a joint change, an election."""
+    """Run the traced paths: rejections, a transfer, a snapshot, a joint change, an election."""
     settings = {} if traced else {"trace": None}
     cluster = Cluster(learners=(4,), pre_vote=True, check_quorum=True, max_pending_reads=1,
                       max_uncommitted_bytes=100, **settings)  # fmt: skip
@@ -308,7 +308,7 @@ def test_leaving_a_joint_configuration_waits_for_a_transfer_to_end() -> None:
     assert (leader.conf_state.voters_outgoing, leader.conf_state.learners) == ((), (4,))
 
 
-def test_second_snapshot_that_comes_during_the_first_one_is_the_one_that_counts() -> None:
+def test_second_snapshot_supersedes_the_one_being_installed() -> None:
     cluster = Cluster()
     cluster.slow_disks.add(3)
     for index, voters in ((9, (1, 2, 3)), (12, (1, 3))):

@@ -30,10 +30,10 @@ def _run(seed: int, steps: int) -> Counter[str]:
 
 
 def _newest_leader(simulation: Simulation) -> SimulatedMember:
-    """Return who leads the latest term.
+    """Return the leader of the latest term.
 
-    Where a seed does without pre-vote, a member that was removed and does not know it goes on
-    calling elections (dissertation 4.2.3), so there may be no leader at one moment.
+    In a run without pre-vote, a member that does not know that it was removed keeps starting
+    elections (dissertation 4.2.3), so there may be no leader at a given moment.
     """
     for _ in range(20):
         leaders = [m for m in simulation.members.values() if m.node.role is Role.LEADER]
@@ -50,7 +50,7 @@ def test_safety_holds_and_the_cluster_recovers(seed: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seeds", _LONG_BLOCKS, ids=lambda seeds: f"from-{seeds.start}")
-def test_safety_holds_and_the_cluster_recovers_at_length(seeds: range) -> None:
+def test_safety_holds_and_the_cluster_recovers_in_long_runs(seeds: range) -> None:
     for seed in seeds:
         _run(seed, 60_000)
 
@@ -69,7 +69,7 @@ def _run_with_stand_in(seed: int, steps: int) -> Counter[str]:
 
 
 @pytest.mark.parametrize("seeds", [range(8), range(8, 16)], ids=str)
-def test_safety_holds_with_a_member_that_only_stands_in(seeds: range) -> None:
+def test_safety_holds_with_a_witness(seeds: range) -> None:
     total: Counter[str] = Counter()
     for seed in seeds:
         total += _run_with_stand_in(seed, _STEPS)
@@ -78,7 +78,7 @@ def test_safety_holds_with_a_member_that_only_stands_in(seeds: range) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seeds", _LONG_BLOCKS, ids=lambda seeds: f"from-{seeds.start}")
-def test_safety_holds_with_a_stand_in_at_length(seeds: range) -> None:
+def test_safety_holds_with_a_witness_in_long_runs(seeds: range) -> None:
     for seed in seeds:
         _run_with_stand_in(seed, 60_000)
 

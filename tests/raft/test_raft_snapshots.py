@@ -1,4 +1,4 @@
-"""When a member takes a snapshot, and what it may promise about it."""
+"""When a member accepts a snapshot, and when it may acknowledge it."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ def test_no_snapshot_goes_to_a_silent_member() -> None:
     cluster = _behind_a_compacted_leader()
     cluster.isolate(3)
     cluster.restart(1)
-    leader = cluster.elect(1)  # in the new term nothing has been heard of 3
+    leader = cluster.elect(1)  # 3 has not responded in the new term
     leader.progress[3].next = 2
     leader.progress[3].flow_paused = False
     leader.propose([b"c"])
@@ -156,7 +156,7 @@ def test_no_snapshot_goes_to_a_silent_member() -> None:
     assert leader.progress[3].state is ProgressState.PROBE
 
 
-def test_snapshot_that_is_not_ready_is_asked_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_that_is_not_ready_is_requested_again(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = _behind_a_compacted_leader()
 
     def not_ready(_to: int) -> Snapshot:
@@ -182,11 +182,11 @@ def test_failed_snapshot_is_followed_by_probing_from_the_acknowledged_index() ->
     assert progress.state is ProgressState.SNAPSHOT
     leader.report_snapshot(3, False)
     assert (progress.state, progress.next) == (ProgressState.PROBE, progress.match + 1)
-    leader.report_snapshot(3, True)  # settled already: no effect
+    leader.report_snapshot(3, True)  # already reported, so this has no effect
     assert progress.next == progress.match + 1
 
 
-def test_delivered_snapshot_is_followed_by_probing_behind_it() -> None:
+def test_delivered_snapshot_is_followed_by_probing_after_its_index() -> None:
     cluster = _behind_a_compacted_leader()
     leader = cluster[1]
     cluster.tick(1)
@@ -197,7 +197,7 @@ def test_delivered_snapshot_is_followed_by_probing_behind_it() -> None:
     assert progress.is_paused()
 
 
-def test_memory_storage_refuses_what_it_does_not_hold() -> None:
+def test_memory_storage_refuses_indexes_that_it_does_not_hold() -> None:
     storage = MemoryStorage()
     storage.apply_snapshot(Snapshot(5, 2, _VOTERS))
     with pytest.raises(SnapshotOutOfDate):

@@ -1,6 +1,6 @@
-"""A voter that leads only to bring up to date who can: the witness of two servers.
+"""A witness leads only to bring a server up to date.
 
-Members 1 and 2 are the servers, 3 is the witness.
+Members 1 and 2 are the servers, and 3 is the witness.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def _site() -> Cluster:
 
 
 def _committed_without_2(cluster: Cluster, *datas: bytes) -> None:
-    """Commit entries on 1 and 3 while 2 is away; then 1 is away for good."""
+    """Commit entries on 1 and 3 while 2 is down, then take 1 down permanently."""
     cluster.isolate(2)
     for data in datas:
         cluster[1].propose([data])
@@ -36,7 +36,7 @@ def _committed_without_2(cluster: Cluster, *datas: bytes) -> None:
 
 
 def _pass(cluster: Cluster, ticks: int, *members: int) -> list[int]:
-    """Let time pass for these members; return who has led, in order."""
+    """Tick these members, and return the successive leaders."""
     led: list[int] = []
     for _ in range(ticks):
         for member in members:
@@ -48,7 +48,7 @@ def _pass(cluster: Cluster, ticks: int, *members: int) -> list[int]:
     return led
 
 
-def test_server_that_has_everything_leads_at_once() -> None:
+def test_up_to_date_server_becomes_leader_directly() -> None:
     cluster = _site()
     cluster[1].propose([b"x"])
     cluster.settle()
@@ -78,7 +78,7 @@ def test_witness_proposes_nothing_but_the_entry_that_begins_its_term() -> None:
     assert len(starts) == len(set(starts)) == 2  # its own, and the new leader's
 
 
-def test_witness_does_not_stand_for_whom_it_can_not_bring_up_to_date() -> None:
+def test_witness_does_not_campaign_for_a_server_that_it_cannot_bring_up_to_date() -> None:
     cluster = _site()
     _committed_without_2(cluster, b"x", b"y")
     cluster.compact(3)
@@ -87,7 +87,7 @@ def test_witness_does_not_stand_for_whom_it_can_not_bring_up_to_date() -> None:
     assert cluster.data(2) == []
 
 
-def test_witness_gives_up_a_leadership_that_helps_nobody() -> None:
+def test_witness_steps_down_if_no_server_makes_progress() -> None:
     cluster = _site()
     _committed_without_2(cluster, b"x", b"y")
     cluster.compact(3)
@@ -97,11 +97,12 @@ def test_witness_gives_up_a_leadership_that_helps_nobody() -> None:
 
 
 @pytest.mark.parametrize("sees_witness", [True, False], ids=["with-all", "without-witness"])
-def test_server_that_comes_back_leads_and_brings_up_the_other(sees_witness: bool) -> None:
+def test_returning_server_leads_and_brings_the_other_up_to_date(sees_witness: bool) -> None:
     cluster = _site()
     _committed_without_2(cluster, b"x", b"y")
     cluster.compact(3)
-    _pass(cluster, 12 * ELECTION_TICK, 3, 2)  # the witness has led meanwhile, in vain
+    # The witness has led in the meantime, without progress.
+    _pass(cluster, 12 * ELECTION_TICK, 3, 2)
     cluster.heal()
     if not sees_witness:
         cluster.cut |= {(1, 3), (3, 1)}
@@ -117,14 +118,14 @@ def test_witness_does_not_campaign_while_a_server_leads() -> None:
     assert not cluster.take(of_kind(MessageKind.PRE_VOTE))
 
 
-def test_witness_campaigns_unasked_for_who_does_not_know_that_it_votes() -> None:
+def test_witness_campaigns_for_a_server_that_does_not_know_that_it_votes() -> None:
     cluster = _site()
     _committed_without_2(cluster, b"x")
     for _ in range((PATIENCE + 4) * ELECTION_TICK):
         if cluster[2].role is Role.FOLLOWER and not cluster[2].leader_id:
             cluster.tick(3)
         else:
-            cluster.tick(2)  # until it has given up the leader that is gone
+            cluster.tick(2)  # until it has forgotten the failed leader
             cluster.work(2)
             cluster.take(of_kind(MessageKind.PRE_VOTE))
             if cluster[2].role is not Role.FOLLOWER:

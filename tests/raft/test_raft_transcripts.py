@@ -71,7 +71,7 @@ def test_interaction(path: Path) -> None:
 
 
 class _ConfChangeTable:
-    """Applies changes one after the other; the last index counts the directives."""
+    """Applies changes in sequence. The last index is the number of directives so far."""
 
     def __init__(self) -> None:
         self.configuration = Configuration()
@@ -133,7 +133,7 @@ def _picture(voters: frozenset[int], acked: dict[int, int]) -> str:
 
 
 def _slow_committed(voters: MajorityConfig, acked: dict[int, int]) -> int:
-    """The same answer by counting, for comparison."""
+    """Compute the committed index by counting, as a reference."""
     if not voters.ids:
         return INFINITE_INDEX
     candidates = [0, *(acked.get(member, 0) for member in voters.ids)]

@@ -1,4 +1,4 @@
-"""Reports of writes that may have been overtaken."""
+"""Write reports for entries that may have been replaced since."""
 
 from __future__ import annotations
 

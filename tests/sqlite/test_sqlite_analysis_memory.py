@@ -124,7 +124,7 @@ def test_a_failed_statement_is_freed_without_the_garbage_collector() -> None:
 
     def fail() -> None:
         def take(*_arguments: object) -> None:
-            """Stands for everything that the statement's frames refer to."""
+            """A marker for everything that the statement's stack frames refer to."""
 
         takers.add(take)
         with closing(apsw.Connection(":memory:")) as connection:

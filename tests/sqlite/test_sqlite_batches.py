@@ -1,4 +1,4 @@
-"""What ends a request, what ends a batch, and what is left of it."""
+"""The failures that end one request or a whole batch, and the state that they leave."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def insert(key: int) -> Job:
 
 
 class Counter:
-    """A revision counter as a state machine keeps one: moved by jobs, restored by marks."""
+    """A revision counter like a state machine's: jobs advance it, and marks restore it."""
 
     def __init__(self) -> None:
         self.value = 0
@@ -94,14 +94,14 @@ def test_a_refused_job_is_undone_alone(database: Database) -> None:
     assert counter.value == 2
 
 
-def test_a_failed_statement_is_the_jobs_answer(database: Database) -> None:
+def test_a_failed_statement_is_the_jobs_result(database: Database) -> None:
     counter = Counter()
     assert run(database, counter, insert(1), insert(1), insert(2)) == [1, StatementFailed, 2]
     assert rows(database) == [1, 2]
 
 
 @pytest.mark.parametrize("ending", ["or rollback", "raise", "interrupt"])
-def test_a_job_that_ends_the_transaction_costs_only_itself(database: Database, ending: str) -> None:
+def test_a_job_that_ends_the_transaction_fails_alone(database: Database, ending: str) -> None:
     execute(database, insert(1))
     if ending == "raise":
         trigger = "CREATE TRIGGER g BEFORE INSERT ON t WHEN new.a = 66 "
@@ -126,7 +126,7 @@ def interrupted_write(session: apsw.Connection) -> None:
     ).fetchall()
 
 
-def test_deferred_foreign_keys_are_due_at_the_end_of_each_job(database: Database) -> None:
+def test_deferred_foreign_keys_are_checked_at_the_end_of_each_job(database: Database) -> None:
     execute(
         database,
         insert(1),
@@ -144,7 +144,7 @@ def test_deferred_foreign_keys_are_due_at_the_end_of_each_job(database: Database
     assert database.read(statement("PRAGMA foreign_key_check")) == []
 
 
-def test_a_job_that_commits_by_itself_is_an_invariant_broken(database: Database) -> None:
+def test_a_job_that_commits_by_itself_breaks_an_invariant(database: Database) -> None:
     with pytest.raises(InvariantBroken):
         execute(database, statement("COMMIT"))
     other = [statement("COMMIT"), statement("BEGIN")]
@@ -216,7 +216,7 @@ def test_a_refusal_keeps_its_own_class(database: Database) -> None:
     assert [type(result) for result in execute(database, absent).results] == [KeyNotFound]
 
 
-# --- jobs that refuse before they change anything -------------------------------------------------
+# --- jobs that validate before they write ---------------------------------------------------------
 def run_bare(database: Database, counter: Counter, *inner: Job) -> list[Any]:
     jobs = [counter.job(job) for job in inner]
     outcome = database.execute_batch(
@@ -243,7 +243,7 @@ def savepoints_of(database: Database) -> list[str]:
     return found
 
 
-def test_they_need_no_savepoints_and_their_refusals_undo_their_counters(
+def test_validating_jobs_need_no_savepoints_and_failures_restore_the_counters(
     database: Database,
 ) -> None:
     counter = Counter()
@@ -254,7 +254,7 @@ def test_they_need_no_savepoints_and_their_refusals_undo_their_counters(
     assert savepoints == []
 
 
-def test_one_that_changed_something_first_costs_a_rerun_with_savepoints(
+def test_a_validating_job_that_writes_before_failing_causes_a_rerun_with_savepoints(
     database: Database,
 ) -> None:
     counter = Counter()
@@ -265,19 +265,19 @@ def test_one_that_changed_something_first_costs_a_rerun_with_savepoints(
     assert len(savepoints) == 3
 
 
-def test_one_that_sqlite_refuses_costs_a_rerun_too(database: Database) -> None:
+def test_a_validating_job_that_sqlite_rejects_causes_a_rerun(database: Database) -> None:
     counter = Counter()
     assert run_bare(database, counter, insert(1), insert(1), insert(2)) == [1, StatementFailed, 2]
     assert rows(database) == [1, 2]
 
 
-def test_without_a_change_they_leave_no_frames(database: Database) -> None:
+def test_validating_jobs_without_changes_leave_no_frames(database: Database) -> None:
     before = database.position()
     assert run_bare(database, Counter(), refuse_first) == [LeaseNotFound]
     assert database.position() == before
 
 
-def test_together_too_large_they_are_split_and_alone_refused(database: Database) -> None:
+def test_oversized_validating_jobs_are_split_or_refused(database: Database) -> None:
     counter = Counter()
     fill = statement("INSERT INTO t(b) VALUES(zeroblob(100000))")
     arguments: dict[str, Any] = {

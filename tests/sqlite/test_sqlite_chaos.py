@@ -1,7 +1,7 @@
-"""Role changes, lost speculation, power cuts in checkpoints: all members stay byte-equal.
+"""Members stay byte-identical through role changes, rollbacks and power failures in checkpoints.
 
-Two members share a log, here a list, in the place of Raft. Their files are on simulated disks that
-tear what was not synced, sector by sector. The log has whole pages and deltas.
+Two members share a list that stands in for the Raft log, with both full pages and deltas. Their
+files are on simulated disks that tear unsynced writes, sector by sector.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ UNDO = "/data/one.undo"
 
 
 class Member:
-    """One member: a disk, a database, the index its file holds and the one it has applied."""
+    """One member: its disk and database, its base index and its applied index."""
 
     def __init__(self, folder: Path, name: str, page_size: int, random: Random) -> None:
         self.page_size = page_size
@@ -77,7 +77,7 @@ class Member:
 
 
 class Chaos:
-    """The random course of one run."""
+    """One random run of operations and faults."""
 
     def __init__(self, folder: Path, page_size: int, seed: int) -> None:
         self.random = Random(seed)

@@ -1,4 +1,4 @@
-"""What reaches the database file, when, and in which order."""
+"""The data that a checkpoint writes to the database file, and the order of its writes."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_the_file_is_synced_even_if_frames_arrive_meanwhile(kept: OnDisk) -> Non
     kept.database.close()
 
 
-def test_pages_that_can_not_be_saved_leave_the_file_alone(kept: OnDisk) -> None:
+def test_a_failure_to_save_undo_pages_leaves_the_file_unchanged(kept: OnDisk) -> None:
     kept.grow()
 
     def fail(*_: Any) -> None:
@@ -136,7 +136,7 @@ def test_speculation_never_reaches_the_file(kept: OnDisk) -> None:
     database.close()
 
 
-def test_what_is_committed_later_stays_out(kept: OnDisk) -> None:
+def test_later_commits_stay_out_of_the_checkpoint(kept: OnDisk) -> None:
     database = kept.database
     kept.grow()
     before, hold = image(database), database.hold()
@@ -145,11 +145,11 @@ def test_what_is_committed_later_stays_out(kept: OnDisk) -> None:
     chunks: list[bytes] = []
     database.copy_image(chunks.append, 1 << 20)
     assert b"".join(chunks) == before
-    assert database.checkpoint(hold.position).complete  # it has all of that
+    assert database.checkpoint(hold.position).complete  # the file already has all of that
     database.close()
 
 
-def test_the_wal_keeps_a_page_once_unless_somebody_needs_an_older_one(
+def test_the_wal_keeps_one_image_per_page_unless_an_older_one_is_needed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(frames, "THINNED_FRAMES", 1)
@@ -189,7 +189,7 @@ def test_the_wal_keeps_a_page_once_unless_somebody_needs_an_older_one(
     follower.close()
 
 
-def test_a_reader_of_the_file_keeps_it_as_it_is(tmp_path: Path) -> None:
+def test_a_reader_of_the_file_blocks_the_checkpoint(tmp_path: Path) -> None:
     database = create(tmp_path, "one")
     database.set_committed(execute(database, MAKE, INSERT).position)
     assert database.checkpoint().complete
@@ -243,8 +243,10 @@ def test_restarting_the_wal_frees_its_memory(tmp_path: Path) -> None:
     database.close()
 
 
-def test_under_constant_load_the_wal_keeps_what_came_during_the_checkpoint(kept: OnDisk) -> None:
-    """And the next checkpoint goes on from there: there need be no moment without writes."""
+def test_under_constant_load_the_wal_keeps_frames_written_during_the_checkpoint(
+    kept: OnDisk,
+) -> None:
+    """The next checkpoint continues from there, so no pause in writes is needed."""
     database = kept.database
     generation = database.position().generation
     full, left = [], []
@@ -263,7 +265,7 @@ def test_under_constant_load_the_wal_keeps_what_came_during_the_checkpoint(kept:
     database.close()
 
 
-def test_pages_of_a_large_transaction_are_sorted_in_pieces(
+def test_pages_of_a_large_transaction_are_sorted_in_chunks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpoint, "_SORTED_AT_ONCE", 3)
@@ -313,7 +315,7 @@ def test_a_closed_file_is_an_ordinary_database(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("suffix", ["-wal", "-shm", "-journal"])
-def test_what_another_program_left_is_refused(tmp_path: Path, suffix: str) -> None:
+def test_journal_files_of_another_program_are_refused(tmp_path: Path, suffix: str) -> None:
     create(tmp_path, "one").close()
     (tmp_path / f"one.sqlite{suffix}").write_bytes(b"x")
     with pytest.raises(CorruptFile) as found:

@@ -1,4 +1,4 @@
-"""One writer serves many connections: each finds the pragmas and functions that are its own."""
+"""Each client sees its own pragmas and counters, although all share one writer connection."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def children(database: Database) -> int:
     return int(str(found[0]))
 
 
-def test_foreign_keys_hold_for_those_who_ask(database: Database) -> None:
+def test_foreign_keys_are_enforced_for_clients_that_enable_them(database: Database) -> None:
     orphan = "INSERT INTO child VALUES(9)"
     attempt(database, orphan, state=OFF)
     for state in (ON, OLDER):
@@ -52,7 +52,7 @@ def test_foreign_keys_hold_for_those_who_ask(database: Database) -> None:
     assert children(database) == 3
 
 
-def test_without_a_word_an_older_database_goes_on_enforcing(tmp_path: Path) -> None:
+def test_an_older_database_enforces_foreign_keys_by_default(tmp_path: Path) -> None:
     for keys_hold in (False, True):
         database = create(tmp_path, f"hold-{keys_hold}", keys_hold=keys_hold)
         attempt(database, *FAMILY)
@@ -66,9 +66,7 @@ def test_without_a_word_an_older_database_goes_on_enforcing(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("state", [PLAIN, OLDER, OFF])
-def test_a_dropped_table_takes_no_rows_along_unless_asked(
-    database: Database, state: ConnectionState
-) -> None:
+def test_drop_table_does_not_cascade_by_default(database: Database, state: ConnectionState) -> None:
     attempt(
         database,
         "CREATE TABLE wider(id INTEGER PRIMARY KEY, name TEXT)",
@@ -82,13 +80,13 @@ def test_a_dropped_table_takes_no_rows_along_unless_asked(
     assert children(database) == 0
 
 
-def test_who_asks_for_foreign_keys_has_them_of_a_dropped_table_too(database: Database) -> None:
+def test_drop_table_cascades_if_the_client_enabled_foreign_keys(database: Database) -> None:
     attempt(database, "DROP TABLE parent", state=ON)
     attempt(database, "CREATE TABLE parent(id INTEGER PRIMARY KEY)")
     assert children(database) == 0
 
 
-def test_the_functions_of_a_connection_answer_for_it(database: Database) -> None:
+def test_counter_functions_return_the_clients_own_values(database: Database) -> None:
     query = "SELECT last_insert_rowid(), changes(), total_changes()"
     mine = ConnectionState(last_insert_rowid=7, changes=3, total_changes=40)
     assert attempt(database, query, state=mine)[0].rows == [(7, 3, 40)]
@@ -99,7 +97,7 @@ def test_the_functions_of_a_connection_answer_for_it(database: Database) -> None
     assert attempt(database, nothing, query, state=mine)[1].rows == [(7, 0, 40)]
 
 
-def test_a_trigger_asks_for_its_own_changes_from_its_first_time_on(database: Database) -> None:
+def test_a_trigger_sees_its_own_changes_from_its_first_run(database: Database) -> None:
     insert = "INSERT INTO parent SELECT max(id) + 1 FROM parent"
     told = "UPDATE told SET n = 0; INSERT INTO told SELECT changes()"
     attempt(database, insert, "CREATE TABLE told(n)", "INSERT INTO told VALUES(1), (2)")
@@ -123,7 +121,7 @@ ASKING = """
 
 
 @pytest.mark.parametrize("mine", [0, 3, 7, 5000])
-def test_a_statement_and_its_triggers_each_find_their_own_changes(
+def test_a_statement_and_its_triggers_each_see_their_own_changes(
     database: Database, mine: int
 ) -> None:
     many = (
@@ -140,13 +138,13 @@ def test_a_statement_and_its_triggers_each_find_their_own_changes(
         expected = [file.execute(one).fetchall() for one in queries]
     attempt(database, *sqltext.split(ASKING))
     first = attempt(database, many, state=ConnectionState(total_changes=before))[0]
-    attempt(database, "INSERT INTO parent VALUES(20), (21), (22), (23)")  # somebody else
+    attempt(database, "INSERT INTO parent VALUES(20), (21), (22), (23)")  # another client
     state = ConnectionState(changes=first.changes, total_changes=before + first.total_changes)
     found = attempt(database, asks, asks, *queries, state=state)
     assert [one.rows for one in found[2:]] == expected
 
 
-def test_a_statement_that_never_ran_leaves_the_changes_as_they_were(database: Database) -> None:
+def test_a_statement_that_never_ran_does_not_affect_changes(database: Database) -> None:
     gone = "INSERT INTO gone VALUES(1)"
     attempt(database, "CREATE TABLE gone(n)", gone)
     attempt(database, "DROP TABLE gone", "INSERT INTO parent VALUES(20), (21), (22), (23)")
@@ -161,14 +159,16 @@ def test_a_statement_that_never_ran_leaves_the_changes_as_they_were(database: Da
     assert execute(database, job).results[0].rows == [(2,)]
 
 
-def test_like_may_stand_in_a_schema_whatever_others_have_asked_for(database: Database) -> None:
+def test_like_is_allowed_in_a_schema_regardless_of_other_clients_pragmas(
+    database: Database,
+) -> None:
     for number, state in enumerate((ON, OFF, PLAIN)):
         made = f"CREATE TABLE made{number}(a, b AS (a LIKE 'x%') STORED)"
         attempt(database, made, f"INSERT INTO made{number} VALUES('xy')", state=state)
         assert attempt(database, f"SELECT b FROM made{number}", state=state)[0].rows == [(1,)]
 
 
-def test_other_pragmas_of_a_connection_hold_for_it_alone(database: Database) -> None:
+def test_other_pragmas_apply_only_to_the_client_that_set_them(database: Database) -> None:
     attempt(database, "CREATE TABLE small(a CHECK(a < 9))")
     lax = ConnectionState(ignore_check_constraints=True)
     attempt(database, "INSERT INTO small VALUES(10)", state=lax)

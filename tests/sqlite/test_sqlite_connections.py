@@ -1,4 +1,4 @@
-"""The settings that replication rests on hold on every connection."""
+"""Every connection has the settings that replication depends on."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_every_connection_is_configured(tmp_path: Path, again: bool) -> None:
     database.close()
 
 
-def test_they_can_be_opened_while_a_checkpoint_writes_the_first_page(tmp_path: Path) -> None:
+def test_connections_can_be_opened_while_a_checkpoint_writes_the_first_page(tmp_path: Path) -> None:
     class MainFile(apsw.VFSFile):
         def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
             if offset == 0:
@@ -61,7 +61,7 @@ def test_they_can_be_opened_while_a_checkpoint_writes_the_first_page(tmp_path: P
         return MainFile(BASE_VFS, name, flags)
 
     database = create(tmp_path, "one", open_main_file=opened)
-    for table in "ab":  # the second finds checksums
+    for table in "ab":  # the second time, checksums exist
         execute(database, lambda session, name=table: session.execute(f"CREATE TABLE {name}(x)"))
         database.set_committed(database.position())
         assert database.checkpoint().complete
@@ -85,7 +85,7 @@ def test_a_statement_is_compiled_once_whatever_is_bound_to_it(tmp_path: Path) ->
         return apsw.SQLITE_OK
 
     def query(connection: apsw.Connection) -> None:
-        connection.authorizer = note  # it is asked whenever a statement is compiled
+        connection.authorizer = note  # it is called whenever a statement is compiled
         for number in range(10):
             newest = "SELECT id FROM t WHERE key=? AND id<? ORDER BY id DESC LIMIT 1"
             connection.execute(newest, (b"%d" % number, number)).fetchall()

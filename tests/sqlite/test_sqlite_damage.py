@@ -1,6 +1,6 @@
-"""A damaged database file: what is noticed when it is opened, and when it is read.
+"""Detection of a damaged database file when it is opened and when it is read.
 
-SQLite's pages have no checksum, so most of it is noticed by ours alone.
+SQLite's pages have no checksums, so only the server's checksums detect most damage.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Original:
 def read(
     folder: Path, image: bytes, sums: Sequence[int] = ()
 ) -> tuple[list[tuple[int, bytes, bytes]], list[str]]:
-    """Open a database with this file; return its rows and what the integrity check says."""
+    """Open a database with this file, and return its rows and its integrity problems."""
     path = folder / "damaged.sqlite"
     path.write_bytes(image)
     known = PageSums(PAGE_BYTES, array("I", sums))
@@ -71,7 +71,7 @@ def read(
         assert path.read_bytes() == image, "looking at a damaged file must not change it"
 
 
-def test_the_original_is_whole(original: Original, tmp_path: Path) -> None:
+def test_the_original_is_intact(original: Original, tmp_path: Path) -> None:
     assert read(tmp_path, original.image) == (original.rows, [])
 
 
@@ -83,7 +83,7 @@ def test_a_damaged_signature_is_refused(original: Original, tmp_path: Path, offs
         read(tmp_path, bytes(image))
 
 
-def test_a_file_cut_anywhere_is_refused(original: Original, tmp_path: Path) -> None:
+def test_a_file_truncated_anywhere_is_refused(original: Original, tmp_path: Path) -> None:
     length = len(original.image)
     lengths = {*range(0, length, 997), *range(0, length, PAGE_BYTES * 7), length - 1}
     for shorter in sorted(lengths):
@@ -91,8 +91,8 @@ def test_a_file_cut_anywhere_is_refused(original: Original, tmp_path: Path) -> N
             read(tmp_path, original.image[:shorter])
 
 
-def test_pages_that_the_log_brings_again_may_be_missing(tmp_path: Path) -> None:
-    """As after a crash in a checkpoint that had written the first page only."""
+def test_pages_that_the_replay_restores_may_be_missing(tmp_path: Path) -> None:
+    """This happens after a crash in a checkpoint that had written only the first page."""
     database = create(tmp_path, "one", PAGE_BYTES)
     genesis = Path(database.path).read_bytes()
     outcome = execute(
@@ -112,7 +112,7 @@ def test_pages_that_the_log_brings_again_may_be_missing(tmp_path: Path) -> None:
     again.close()
 
 
-def test_without_checksums_flipped_bits_are_mostly_not_noticed(
+def test_without_checksums_most_flipped_bits_are_undetected(
     original: Original, tmp_path: Path
 ) -> None:
     random = Random(2)
@@ -133,7 +133,7 @@ def test_without_checksums_flipped_bits_are_mostly_not_noticed(
     assert seen["wrong, noticed"] + seen["refused by a read"] < seen["wrong, silent"]
 
 
-def test_with_checksums_every_flipped_bit_is_noticed(original: Original, tmp_path: Path) -> None:
+def test_with_checksums_every_flipped_bit_is_detected(original: Original, tmp_path: Path) -> None:
     random = Random(3)
     assert read(tmp_path, original.image, original.sums) == (original.rows, [])
     for _ in range(250):
@@ -146,8 +146,8 @@ def test_with_checksums_every_flipped_bit_is_noticed(original: Original, tmp_pat
 
 
 @pytest.mark.parametrize("page_bytes", [PAGE_BYTES, 4096])
-def test_so_it_is_in_long_values(tmp_path: Path, page_bytes: int) -> None:
-    """SQLite reads their pages past its cache, and the last one only as far as it needs."""
+def test_flipped_bits_in_long_values_are_detected(tmp_path: Path, page_bytes: int) -> None:
+    """SQLite reads their pages without its cache, and only the needed part of the last page."""
     database = create(tmp_path, "one", page_bytes)
     blob = Random(4).randbytes(3 * page_bytes + 77)
     execute(database, statement("CREATE TABLE t(v)"), statement("INSERT INTO t VALUES(?)", [blob]))
@@ -170,7 +170,7 @@ def test_so_it_is_in_long_values(tmp_path: Path, page_bytes: int) -> None:
         again.close()
 
 
-def test_what_a_shorter_file_lacked_is_forgotten_on_the_disk_too() -> None:
+def test_checksums_of_truncated_pages_are_also_dropped_on_disk() -> None:
     sums = PageSums(PAGE_BYTES, array("I", [1, 2, 3, 4, 5]))
     sums.cut(2)
     sums.note(5, 6)
@@ -178,11 +178,11 @@ def test_what_a_shorter_file_lacked_is_forgotten_on_the_disk_too() -> None:
     assert list(sums.sums) == [1, 2, 0, 0, 6]
 
 
-def test_a_database_that_can_not_be_opened_leaves_no_connection_with_whoever_keeps_the_error(
+def test_a_retained_open_error_keeps_no_connection_open(
     tmp_path: Path,
 ) -> None:
     whole = create(tmp_path, "one", PAGE_BYTES)
-    # The schema takes several pages: a connection has opened the WAL when it meets the last.
+    # The schema has several pages, so a connection has opened the WAL when it reads the last.
     execute(whole, *[statement(f"CREATE TABLE {'t' * 90}{n}(a)") for n in range(8)])
     whole.set_committed(whole.position())
     assert whole.checkpoint().complete
@@ -209,7 +209,7 @@ def test_a_database_that_can_not_be_opened_leaves_no_connection_with_whoever_kee
     assert kept.value.page == schema_page + 1
 
 
-def test_pages_in_each_others_place_are_noticed(original: Original, tmp_path: Path) -> None:
+def test_swapped_pages_are_detected(original: Original, tmp_path: Path) -> None:
     image = bytearray(original.image)
     one, other = slice(5 * PAGE_BYTES, 6 * PAGE_BYTES), slice(9 * PAGE_BYTES, 10 * PAGE_BYTES)
     image[one], image[other] = image[other], image[one]
@@ -229,8 +229,8 @@ def test_a_damaged_page_is_not_copied(original: Original, tmp_path: Path) -> Non
     database.close()
 
 
-def test_no_change_rests_on_a_page_that_may_have_rotted(original: Original, tmp_path: Path) -> None:
-    """Else all who have the sound page would lose it."""
+def test_no_delta_is_based_on_a_page_without_a_checksum(original: Original, tmp_path: Path) -> None:
+    """If that page were damaged, all members with the intact page would lose it."""
     rotten = bytearray(original.image)
     rotten[rotten.index(original.rows[100][2])] ^= 1
     databases = []

@@ -1,4 +1,4 @@
-"""A statement read in the application's own thread ends, as it would on a thread of the member."""
+"""A query on the application's own thread has a time limit, like one on a member's thread."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class RealClock:
         return time.time()
 
 
-def test_an_endless_query_goes_back_to_the_member_which_refuses_it(
+def test_an_endless_query_falls_back_to_the_member_which_refuses_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(readers, "ALONE_S_MAX", 0.1)

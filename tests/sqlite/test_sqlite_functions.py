@@ -1,4 +1,4 @@
-"""Functions in SQL that Django computes in Python for files: the same answers, in bounds."""
+"""The server's versions of Django's SQL functions give the same results, within limits."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def compare(djangos: sqlite3.Connection, ours: Statements, calls: Any) -> None:
         assert ours.run(sql, [arguments]).rows == expected, (name, arguments)
 
 
-def test_parts_of_moments(djangos: sqlite3.Connection, ours: Statements) -> None:
+def test_extracting_parts_of_timestamps(djangos: sqlite3.Connection, ours: Statements) -> None:
     parts = [*DATES, *TIMES, "week_day", "iso_week_day", "iso_year"]
     compare(djangos, ours, (("django_date_extract", pair) for pair in product(parts, MOMENTS)))
     texts = [None, "no time", *MOMENTS]
@@ -60,7 +60,7 @@ def test_parts_of_moments(djangos: sqlite3.Connection, ours: Statements) -> None
     compare(djangos, ours, (("django_time_extract", one) for one in product(TIMES, clocks)))
 
 
-def test_beginnings_of_moments(djangos: sqlite3.Connection, ours: Statements) -> None:
+def test_truncating_timestamps(djangos: sqlite3.Connection, ours: Statements) -> None:
     texts = [None, "no time", *MOMENTS]
     for name, parts in (
         ("django_date_trunc", DATES),
@@ -73,7 +73,7 @@ def test_beginnings_of_moments(djangos: sqlite3.Connection, ours: Statements) ->
         compare(djangos, ours, ((name, (text, *zone)) for text, zone in product(texts, ZONES)))
 
 
-def test_reckoning_with_moments(djangos: sqlite3.Connection, ours: Statements) -> None:
+def test_arithmetic_with_timestamps(djangos: sqlite3.Connection, ours: Statements) -> None:
     pairs = [(one, other) for one, other in product([*MOMENTS[:2], None], repeat=2)]
     compare(djangos, ours, (("django_timestamp_diff", pair) for pair in pairs))
     clocks = ["10:20:30", "23:59:59.5", None]
@@ -146,7 +146,7 @@ def test_aggregates(djangos: sqlite3.Connection, ours: Statements) -> None:
         ("SELECT repeat('a', 1 << 21) REGEXP 'b'", "too long"),
     ],
 )
-def test_what_can_not_be_computed_is_the_statements_error(
+def test_a_failing_function_fails_only_its_statement(
     ours: Statements, sql: str, reason: str
 ) -> None:
     require_module("re2")
@@ -168,14 +168,14 @@ def test_a_search_ends_with_its_statement() -> None:
     connection.close(True)
 
 
-def test_the_event_loop_searches_nothing() -> None:
+def test_regular_expressions_never_run_on_the_event_loop() -> None:
     connection = apsw.Connection(":memory:")
     assert look(connection, "SELECT 'a' REGEXP 'a'", (), is_late=lambda: False) is None
     assert look(connection, "SELECT md5('a')", (), is_late=lambda: False) is not None
     connection.close(True)
 
 
-def test_a_programs_own_function_of_such_a_name_is_its_own_for_one_query() -> None:
+def test_an_application_function_of_the_same_name_overrides_for_one_query() -> None:
     connection, lending = apsw.Connection(":memory:"), Lending()
     Guard.of(connection)
     lending.function("MD5", 1, lambda _: "mine", deterministic=True)
@@ -185,7 +185,7 @@ def test_a_programs_own_function_of_such_a_name_is_its_own_for_one_query() -> No
     connection.close(True)
 
 
-def test_no_schema_rests_on_them() -> None:
+def test_the_functions_are_not_allowed_in_a_schema() -> None:
     connection = apsw.Connection(":memory:")
     connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)  # as in ``connections``
     functions.register(connection, Guard.of(connection))

@@ -195,7 +195,7 @@ def test_large_programs_do_not_stay_in_the_statement_cache(database: Database) -
     assert apsw.memory_used() - before_bytes < 4 << 20
 
 
-def test_an_index_that_a_user_has_spoiled_fails_only_statements(database: Database) -> None:
+def test_an_index_that_a_user_made_inconsistent_fails_only_statements(database: Database) -> None:
     write(database, "CREATE TABLE t(a, c)")
     write(database, 'CREATE INDEX i ON t(a) WHERE "b" NOT NULL')  # a string, until b is a column
     write(database, "INSERT INTO t VALUES(1, 2)")

@@ -1,4 +1,4 @@
-"""A file that is longer than its database, which one member alone may have, changes no other's."""
+"""A database file that is too long on one member does not affect the other members."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from tests.kit.replicated import assert_equal, create, execute, replicate, state
 PAGE_SIZE = 1024
 
 
-def test_an_entry_counts_no_pages_behind_the_end_of_the_database(tmp_path: Path) -> None:
-    """The others would miss them, and could not open the database any more."""
+def test_an_entry_counts_no_pages_beyond_the_end_of_the_database(tmp_path: Path) -> None:
+    """The other members would lack those pages, and could no longer open the database."""
     leader, follower = (create(tmp_path, name, PAGE_SIZE) for name in ("leader", "follower"))
     insert = statement("INSERT INTO t(b) VALUES(randomblob(900))")
 
@@ -26,7 +26,7 @@ def test_an_entry_counts_no_pages_behind_the_end_of_the_database(tmp_path: Path)
     replicate(leader, [follower], statement("DELETE FROM t WHERE a > 3"))
     replicate(leader, [follower], statement("PRAGMA incremental_vacuum"))
     assert follower.checkpoint().complete
-    # Frames that arrive while pages are copied keep the file from being cut; they are lost.
+    # Frames written during the copy prevent the truncation of the file, and are then lost.
     assert leader.checkpoint(save=speculate).complete
     leader.close()
     path = tmp_path / "leader.sqlite"
@@ -37,7 +37,7 @@ def test_an_entry_counts_no_pages_behind_the_end_of_the_database(tmp_path: Path)
     leader.open_sql(2)
     replicate(leader, [follower], statement("UPDATE t SET b = 1 WHERE a = 1"))
     assert leader.size_bytes == follower.size_bytes
-    follower.rollback_to_committed()  # opens its connections anew
+    follower.rollback_to_committed()  # reopens its connections
     assert_equal(leader, follower)
     for database in (leader, follower):
         assert database.checkpoint().complete

@@ -1,4 +1,4 @@
-"""What was prepared on a schema that a rollback took back is never used again."""
+"""A statement that was prepared on a rolled-back schema is never used again."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dqlite_py.errors import StatementFailed
 from tests.kit.replicated import assert_equal, create, execute, replicate, statement
 
 
-def test_a_column_that_was_taken_back_is_not_found_under_the_same_schema_cookie(
+def test_a_rolled_back_column_is_not_found_under_the_same_schema_cookie(
     tmp_path: Path,
 ) -> None:
     leader, follower = create(tmp_path, "leader"), create(tmp_path, "follower")
@@ -26,7 +26,7 @@ def test_a_column_that_was_taken_back_is_not_found_under_the_same_schema_cookie(
     leader.rollback_to_committed()
     make, fill = statement("CREATE TABLE z(b, c)"), statement("INSERT INTO z VALUES('B', 'C')")
     replicate(leader, [follower], make, fill)
-    assert leader.read(cookie) == before  # so SQLite can not tell the two schemas apart
+    assert leader.read(cookie) == before  # so SQLite cannot distinguish the two schemas
     for read in (leader.read, leader.read, leader.read_now):
         with pytest.raises(StatementFailed, match="no such column: a"):
             read(query)

@@ -54,7 +54,7 @@ def test_an_indexed_expression_is_found(sql: str, expected: str) -> None:
 @pytest.mark.parametrize(
     "sql",
     [
-        "SELECT lower(key) FROM kv",  # it names the column of the result
+        "SELECT lower(key) FROM kv",  # the expression names the result column
         "SELECT * FROM kv ORDER BY lower(key)",
         "SELECT * FROM kv WHERE x = 'lower(key)' -- lower(key)",
         "SELECT * FROM kv WHERE value ->> '$.A' = 1",
@@ -77,5 +77,5 @@ def test_an_indexed_expression_is_found(sql: str, expected: str) -> None:
         "",
     ],
 )
-def test_what_may_be_something_else_stays_as_it_is(sql: str) -> None:
+def test_an_ambiguous_expression_is_not_rewritten(sql: str) -> None:
     assert found(sql) == " ".join(sql.split())

@@ -1,4 +1,4 @@
-"""The static limits refuse what would overflow the stack or the memory, and little else."""
+"""The static limits refuse statements that would exhaust the stack or memory, and few others."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Readers: stable snapshots beside injection, calling back, pausing."""
+"""Readers: stable snapshots during injection, interruption and pausing."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def history(leader: Database, count: int) -> list[FrameBatch]:
 
 
 class Racer:
-    """Reads without pause; notes the latest state and anything that can not be."""
+    """Reads continuously, and records the latest state and any impossible one."""
 
     def __init__(self, database: Database, stop: Event) -> None:
         self._database, self._stop = database, stop
@@ -84,7 +84,7 @@ class Racer:
 
 
 class Checkpoints:
-    """Checkpoints without pause."""
+    """Runs checkpoints continuously."""
 
     def __init__(self, database: Database, stop: Event) -> None:
         self._database, self._stop = database, stop
@@ -96,7 +96,7 @@ class Checkpoints:
     def _run(self) -> None:
         while not self._stop.is_set():
             try:
-                with suppress(ReadersBusy):  # the frames are just being moved
+                with suppress(ReadersBusy):  # the frames are being moved right now
                     self.complete += self._database.checkpoint().complete
             except Exception as error:
                 self.wrong.append(error)
@@ -105,7 +105,7 @@ class Checkpoints:
 
 @pytest.fixture
 def eager_threads() -> Iterator[None]:
-    """Let threads take turns often, so that they meet in more places."""
+    """Switch threads frequently, to produce more interleavings."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
     yield
@@ -163,7 +163,7 @@ def test_reads_beyond_the_pool_are_refused(database: Database) -> None:
     assert database.read(SELECT) == [(0,)]
 
 
-def test_paused_readers_are_refused_but_the_event_loops_own(database: Database) -> None:
+def test_pausing_refuses_all_reads_except_the_event_loops(database: Database) -> None:
     database.pause_readers()
     with pytest.raises(ReadInterrupted):
         database.read(SELECT)
@@ -198,14 +198,14 @@ def test_only_reads_older_than_an_age_are_interrupted(tmp_path: Path) -> None:
     database.close()
 
 
-def test_a_query_can_not_write(database: Database) -> None:
+def test_a_query_cannot_write(database: Database) -> None:
     with pytest.raises(StatementFailed):
         database.read(statement("INSERT INTO t VALUES(1, 1)"))
     assert database.read(SELECT) == [(0,)]
 
 
 def test_a_query_must_finish_its_statements(database: Database) -> None:
-    """One left open would hold its snapshot, and with it the WAL, for ever."""
+    """A statement left open would hold its snapshot, and with it the WAL, forever."""
     kept: list[object] = []
     execute(database, statement("INSERT INTO t VALUES(1, 1), (2, 2)"))
     with pytest.raises(InvariantBroken):
@@ -228,7 +228,7 @@ ENDLESS = statement(
 )
 
 
-def test_a_query_ends_when_whoever_wanted_it_has_gone(database: Database) -> None:
+def test_a_running_query_ends_when_it_is_cancelled(database: Database) -> None:
     stop, begun = Stop(), Event()
     ends: list[BaseException] = []
 
@@ -249,7 +249,7 @@ def test_a_query_ends_when_whoever_wanted_it_has_gone(database: Database) -> Non
     assert database.read(SELECT) == [(0,)], "the connection is as before"
 
 
-def test_a_query_that_nobody_wants_any_more_does_not_begin(database: Database) -> None:
+def test_a_cancelled_query_does_not_begin(database: Database) -> None:
     stop = Stop()
     stop.wanted = True
     with pytest.raises(ReadInterrupted):

@@ -1,4 +1,4 @@
-"""Indexes that another version of SQLite has filled: found, and made right."""
+"""Indexes built by another SQLite version are detected and rebuilt."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ FILL = """INSERT INTO t(r, name) WITH RECURSIVE n(v) AS (SELECT 1 UNION ALL SELE
 
 
 @pytest.mark.parametrize("index", [*SURE, *DOUBTFUL])
-def test_an_index_is_doubtful_if_its_values_may_be_of_a_version(index: str) -> None:
+def test_version_dependent_indexes_are_recognized(index: str) -> None:
     session = apsw.Connection(":memory:")
     session.execute(TABLE)
     session.execute(f"CREATE INDEX i {index}")
@@ -78,7 +78,7 @@ def problems(session: apsw.Connection) -> list[str]:
     return [row[0] for row in session.execute("PRAGMA integrity_check")]
 
 
-def test_what_an_older_version_filled_is_renewed(tmp_path: Path) -> None:
+def test_an_index_built_by_an_older_version_is_rebuilt(tmp_path: Path) -> None:
     session = made_by_older(tmp_path / "file", *DOUBTFUL)
     assert "row 3 missing from index i0" in problems(session)
     assert not renewal.is_stamped(session)
@@ -90,7 +90,7 @@ def test_what_an_older_version_filled_is_renewed(tmp_path: Path) -> None:
     assert problems(session) == ["ok"]
 
 
-def test_what_a_newer_version_filled_is_malformed_until_it_is_renewed(tmp_path: Path) -> None:
+def test_an_index_built_by_a_newer_version_is_malformed_until_it_is_rebuilt(tmp_path: Path) -> None:
     require_older_sqlite()
     path = tmp_path / "file"
     session = apsw.Connection(str(path))
@@ -100,7 +100,7 @@ def test_what_a_newer_version_filled_is_malformed_until_it_is_renewed(tmp_path: 
     assert run_on_older(DELETE, str(path)) == "malformed ok\n"
 
 
-def test_an_index_that_can_not_be_made_right_is_dropped(
+def test_an_index_that_cannot_be_rebuilt_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     session = made_by_older(tmp_path / "file", "ON t(r || '')", "ON t(kept)", "ON t(lower(name))")
@@ -111,7 +111,7 @@ def test_an_index_that_can_not_be_made_right_is_dropped(
     assert problems(session) == ["ok"]
 
 
-def test_a_stamp_is_there_as_long_as_an_index_needs_it() -> None:
+def test_the_version_stamp_exists_while_an_index_needs_it() -> None:
     session = apsw.Connection(":memory:")
     session.execute(TABLE)
     session.execute(f'CREATE TABLE "{renewal.STAMP}3.1.0"(x)')
@@ -127,7 +127,7 @@ def test_a_stamp_is_there_as_long_as_an_index_needs_it() -> None:
         assert f"{renewal.STAMP}3.1.0" not in names
 
 
-def test_a_query_is_the_leaders_if_it_uses_what_another_version_filled() -> None:
+def test_a_query_needs_the_leader_if_it_uses_an_index_of_another_version() -> None:
     session = apsw.Connection(":memory:")
     session.execute(TABLE)
     session.execute("CREATE INDEX i ON t(r || '')")

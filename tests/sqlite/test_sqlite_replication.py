@@ -1,4 +1,4 @@
-"""A follower that is fed frames alone holds the same bytes as the leader."""
+"""A follower that receives only frames has the same bytes as the leader."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def run_workload(folder: Path, page_size: int, seed: int, batches: int) -> None:
     assert_equal(leader, follower)
     leader.close()
     follower.close()
-    # The byte counters of page 1 differ in nothing: whole files are equal after a checkpoint.
+    # Even the counters in page 1 are equal, so the whole files are equal after a checkpoint.
     assert (folder / "leader.sqlite").read_bytes() == (folder / "follower.sqlite").read_bytes()
 
 
@@ -87,7 +87,8 @@ def test_a_database_shrinks_on_all_members(tmp_path: Path) -> None:
 def test_the_wal_index_grows_past_two_regions(tmp_path: Path) -> None:
     leader, follower = create(tmp_path, "leader", 512), create(tmp_path, "follower", 512)
     replicate(leader, [follower], statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)"))
-    # 4062 frames fill the first region, 8158 the first two: commits end on, before and behind both.
+    # The first region holds 4062 frames and the first two 8158. Commits end before, at and after
+    # both boundaries.
     for frames_wanted in (4061, 4062, 4063, 8157, 8158, 8159, 13_000):
         while True:
             missing = frames_wanted - leader.position().max_frame

@@ -1,4 +1,4 @@
-"""When the virtual WAL may begin anew."""
+"""The conditions under which the virtual WAL may restart."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[Database, Database]]:
     follower.close()
 
 
-def test_a_wal_of_which_only_a_part_is_in_the_file_goes_on(pair: tuple[Database, Database]) -> None:
+def test_a_partly_checkpointed_wal_does_not_restart(pair: tuple[Database, Database]) -> None:
     leader, follower = pair
     reader = SlowReader(follower, stubborn=True)
     replicate(leader, [follower], INSERT)
@@ -42,7 +42,7 @@ def test_a_wal_of_which_only_a_part_is_in_the_file_goes_on(pair: tuple[Database,
     assert follower.position().generation == generation
 
 
-def test_a_reader_that_began_late_holds_the_wal_as_well(pair: tuple[Database, Database]) -> None:
+def test_a_reader_that_began_late_also_blocks_the_restart(pair: tuple[Database, Database]) -> None:
     leader, follower = pair
     early = SlowReader(follower, stubborn=True)
     replicate(leader, [follower], INSERT)
@@ -56,7 +56,9 @@ def test_a_reader_that_began_late_holds_the_wal_as_well(pair: tuple[Database, Da
     late.end()
 
 
-def test_a_read_that_is_spared_goes_only_when_all_must(pair: tuple[Database, Database]) -> None:
+def test_a_protected_read_is_interrupted_only_when_all_reads_are(
+    pair: tuple[Database, Database],
+) -> None:
     database, _ = pair
     stop = Stop()
     stop.spared = True

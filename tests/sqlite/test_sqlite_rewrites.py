@@ -1,4 +1,4 @@
-"""What bounds a statement does not change its result: plain SQLite is the model."""
+"""The rewrites and limits of a statement do not change its result, compared with plain SQLite."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def test_more_uses_of_names_than_sqlite_has_parameters(pair: Pair) -> None:
     assert run(pair[0], f"SELECT 1999 IN ({listed}) AS found", values).rows == [(1,)]
 
 
-def test_excerpts_keep_their_text_and_their_names(pair: Pair) -> None:
+def test_snippets_keep_their_text_and_their_column_names(pair: Pair) -> None:
     for sql in (
         "CREATE VIRTUAL TABLE new USING fts5(a)",
         "CREATE VIRTUAL TABLE old USING fts4(a)",

@@ -1,4 +1,4 @@
-"""Taking back speculation: exact, refused while anybody looks, and safe for what was prepared."""
+"""Rollback of speculation is exact, waits for readers, and invalidates prepared statements."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_rollback_restores_the_committed_bytes(pair: tuple[Database, Database]) 
     assert_equal(leader, follower)
 
 
-def test_only_what_is_not_committed_is_taken_back(pair: tuple[Database, Database]) -> None:
+def test_only_uncommitted_frames_are_rolled_back(pair: tuple[Database, Database]) -> None:
     leader, follower = pair
     first, second = execute(leader, INSERT), execute(leader, INSERT)
     assert first.batch is not None
@@ -95,7 +95,7 @@ def test_a_rollback_interrupts_readers_and_waits_for_them(
     assert_equal(leader, follower)
 
 
-def test_a_reader_that_can_not_be_interrupted_blocks_the_rollback(
+def test_a_reader_that_cannot_be_interrupted_blocks_the_rollback(
     pair: tuple[Database, Database],
 ) -> None:
     leader, follower = pair
@@ -104,7 +104,7 @@ def test_a_reader_that_can_not_be_interrupted_blocks_the_rollback(
     for _ in range(3):
         with pytest.raises(ReadersBusy):
             leader.rollback_to_committed()
-        with pytest.raises(ReadInterrupted):  # nobody new may look at what is being taken back
+        with pytest.raises(ReadInterrupted):  # new reads must not see the state being rolled back
             leader.read(statement("SELECT 1"))
     reader.end()
     assert leader.speculative
@@ -133,7 +133,7 @@ def test_a_rollback_waits_for_a_checkpoint(pair: tuple[Database, Database]) -> N
 def test_a_statement_prepared_on_lost_schema_is_never_used(
     pair: tuple[Database, Database],
 ) -> None:
-    """The schema cookie comes again with another schema, so it can not tell them apart."""
+    """The same schema cookie recurs with another schema, so it cannot distinguish them."""
     leader, follower = pair
     execute(leader, statement("CREATE TABLE z(a, b)"), statement("INSERT INTO z VALUES(1, 2)"))
     query = statement("SELECT * FROM z")
@@ -155,8 +155,8 @@ def test_a_statement_prepared_on_lost_schema_is_never_used(
     assert_equal(leader, follower)
 
 
-def test_no_header_ever_comes_again(pair: tuple[Database, Database]) -> None:
-    """A page cache is kept while the header is equal; so two states must never share one."""
+def test_a_wal_index_header_never_recurs(pair: tuple[Database, Database]) -> None:
+    """SQLite keeps its page cache while the header is equal, so two states must not share one."""
     leader, follower = pair
     seen = {leader._index._words[_CHANGE]}
 
@@ -180,7 +180,7 @@ def test_no_header_ever_comes_again(pair: tuple[Database, Database]) -> None:
     assert_equal(leader, follower)
 
 
-def test_a_cache_never_shows_what_was_rolled_back(pair: tuple[Database, Database]) -> None:
+def test_a_page_cache_never_returns_rolled_back_data(pair: tuple[Database, Database]) -> None:
     leader, follower = pair
     change: list[Job] = [statement("UPDATE t SET b = ?", (value,)) for value in ("old", "new")]
     query = statement("SELECT b FROM t")
@@ -196,7 +196,7 @@ def test_a_cache_never_shows_what_was_rolled_back(pair: tuple[Database, Database
 def test_a_pinned_checkpoint_followed_by_a_rollback_loses_nothing(
     pair: tuple[Database, Database],
 ) -> None:
-    """A pinned checkpoint skips pages that have newer frames; those may be the ones taken back."""
+    """The newer frames of a checkpointed page may be exactly those that are rolled back."""
     leader, follower = pair
     reader = SlowReader(leader, stubborn=True)
     replicate(leader, [follower], statement("UPDATE t SET b = randomblob(3000)"))

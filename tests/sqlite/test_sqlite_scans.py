@@ -51,7 +51,7 @@ def save(database: Database) -> None:
 
 
 def damage(database: Database) -> int:
-    """Change a bit of the last row, as a disk does; return its page."""
+    """Flip a bit in the last row, as a faulty disk would, and return its page number."""
     path = Path(database.path)
     at = path.read_bytes().rindex(b"the last row")
     with path.open("r+b") as file:
@@ -60,7 +60,7 @@ def damage(database: Database) -> int:
     return at // database.page_size + 1
 
 
-def test_a_scan_keeps_its_snapshot_while_others_write_and_save(database: Database) -> None:
+def test_a_scan_keeps_its_snapshot_during_writes_and_checkpoints(database: Database) -> None:
     before = database.read(ALL)
 
     def scan(session: apsw.Connection) -> list[Any]:
@@ -83,7 +83,7 @@ def test_damage_between_two_scans_is_found_by_the_second(database: Database) -> 
     assert raised.value.page == page
 
 
-def test_pages_that_are_cut_off_the_open_file_are_not_read_as_zeros(database: Database) -> None:
+def test_pages_truncated_from_the_open_file_are_not_read_as_zeros(database: Database) -> None:
     value = Random(4).randbytes(1 << 20)
     execute(database, statement("INSERT INTO t VALUES(-1, ?)", [value]))
     database.set_committed(database.position())
@@ -95,7 +95,7 @@ def test_pages_that_are_cut_off_the_open_file_are_not_read_as_zeros(database: Da
         database.copy_image(lambda _chunk: None, 1 << 16)
 
 
-def test_nobody_closes_the_file_under_a_scan(database: Database) -> None:
+def test_the_file_is_not_closed_during_a_scan(database: Database) -> None:
     def scan(session: apsw.Connection) -> list[Any]:
         rows = session.execute("SELECT id, v FROM t ORDER BY id")
         next(rows)

@@ -1,4 +1,4 @@
-"""Users' statements: what they may do, what they come to, and that it is what sqlite3 says."""
+"""Users' statements: which are permitted, and that their results match those of sqlite3."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ REFUSED = {
     "BEGIN": "is not a statement here",
     "COMMIT": "is not a statement here",
     "ROLLBACK": "is not a statement here",
-    "SAVEPOINT request": "interactive transaction",  # as our own are called
+    "SAVEPOINT request": "interactive transaction",  # the name of the server's own savepoints
     "RELEASE request": "interactive transaction",
     "ROLLBACK TO request": "interactive transaction",
     "VACUUM INTO 'x'": "backup() of a connection, writes one where you are",
@@ -100,13 +100,13 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("sql", REFUSED)
-def test_what_would_concern_one_member_alone_is_refused_with_a_reason(
+def test_statements_that_would_affect_only_one_member_are_denied_with_a_reason(
     database: Database, sql: str
 ) -> None:
     execute(database, lambda session: session.execute(f"CREATE TABLE {OURS}requests(a)").fetchall())
     attempt(database, "CREATE TABLE t(a)")
     before = image(database)
-    for _ in range(2):  # a statement that is compiled once must not slip through the second time
+    for _ in range(2):  # a cached statement must not slip through the second time
         with pytest.raises(StatementError) as refused:
             attempt(database, "INSERT INTO t VALUES(1)", sql)
         assert REFUSED[sql] in refused.value.message
@@ -136,7 +136,7 @@ def test_what_would_concern_one_member_alone_is_refused_with_a_reason(
         "EXPLAIN QUERY PLAN SELECT * FROM t",
     ],
 )
-def test_what_replicates_is_allowed(database: Database, sql: str) -> None:
+def test_statements_that_replicate_are_allowed(database: Database, sql: str) -> None:
     own = f"CREATE TABLE {OURS}requests(a PRIMARY KEY)"
     execute(database, lambda session: session.execute(own).fetchall())
     attempt(database, "CREATE TABLE t(a, b)", sql)
@@ -150,20 +150,20 @@ def test_vacuum_makes_a_database_smaller(database: Database) -> None:
     assert database.size_bytes < before / 10
 
 
-def test_blanks_cost_no_more_than_other_characters() -> None:
+def test_whitespace_costs_no_more_than_other_characters() -> None:
     for sql in ("PRAGMA user_version", "VACUUM", "DROP TABLE"):
         long = f"{sql}{' ' * 1_000_000}x"
-        assert as_meant_here(long) == long  # in days, if each way to part them were tried
+        assert as_meant_here(long) == long  # a backtracking pattern would take days
 
 
 @pytest.mark.parametrize("sql", ["PRAGMA database_list", "pragma main.database_list;"])
-def test_the_list_of_databases_says_nothing_of_this_member(database: Database, sql: str) -> None:
+def test_database_list_does_not_reveal_the_members_file(database: Database, sql: str) -> None:
     (found,) = attempt(database, sql)
     assert [name for name, _ in found.columns] == ["seq", "name", "file"]
     assert found.rows == [(0, "main", "")]
 
 
-def test_users_write_to_no_schema_by_hand(database: Database) -> None:
+def test_users_cannot_write_to_the_schema_table(database: Database) -> None:
     for table in ("sqlite_master", "sqlite_temp_master", "temp.sqlite_schema"):
         with pytest.raises(StatementError, match="may not be modified"):
             attempt(database, f"UPDATE {table} SET sql = ''")
@@ -172,9 +172,7 @@ def test_users_write_to_no_schema_by_hand(database: Database) -> None:
 @pytest.mark.parametrize(
     "table", ["sqlite_schema", "SQLITE_master", "sqlite_sequence", f"{OURS}x", "F_data"]
 )
-def test_a_piece_of_a_blob_is_written_to_no_table_of_sqlites_or_ours(
-    database: Database, table: str
-) -> None:
+def test_blob_writes_to_sqlite_and_server_tables_are_denied(database: Database, table: str) -> None:
     attempt(database, "CREATE TABLE t(a INTEGER PRIMARY KEY AUTOINCREMENT)")
     attempt(database, "CREATE VIRTUAL TABLE f USING fts5(a)", "INSERT INTO t VALUES(1)")
     before = image(database)
@@ -190,12 +188,12 @@ def test_a_piece_of_a_blob_is_written_to_no_table_of_sqlites_or_ours(
     assert image(database) == before
 
 
-def test_damage_of_a_virtual_table_is_told_before_the_commit(database: Database) -> None:
+def test_damage_of_a_virtual_table_is_reported_before_the_commit(database: Database) -> None:
     attempt(database, "CREATE VIRTUAL TABLE f USING fts5(a)", "INSERT INTO f VALUES('x')")
 
     def damage(session: Any) -> None:
         with session.blob_open("main", "f_data", "block", 10, True) as blob:
-            blob.write(b"\xff" * 8)  # how it is laid out
+            blob.write(b"\xff" * 8)  # overwrites its internal structure
 
     execute(database, damage)
     with pytest.raises(StatementError) as refused:
@@ -204,7 +202,7 @@ def test_damage_of_a_virtual_table_is_told_before_the_commit(database: Database)
     attempt(database, "DROP TABLE f")
 
 
-def test_a_table_without_numbers_left_is_no_full_disk(database: Database) -> None:
+def test_running_out_of_rowids_is_not_a_full_disk(database: Database) -> None:
     attempt(database, "CREATE TABLE t(a INTEGER PRIMARY KEY AUTOINCREMENT)")
     attempt(database, f"INSERT INTO t VALUES({2**63 - 1})")
     with pytest.raises(StatementError) as refused:
@@ -213,14 +211,14 @@ def test_a_table_without_numbers_left_is_no_full_disk(database: Database) -> Non
     assert attempt(database, "SELECT count(*) FROM t")[0].rows == [(1,)]
 
 
-def test_a_refused_statement_is_found_by_its_offset_in_characters(database: Database) -> None:
+def test_the_error_offset_counts_characters(database: Database) -> None:
     with pytest.raises(StatementError) as refused:
         attempt(database, "SELECT 'ä\N{SNOWMAN}' FRM t")
     assert refused.value.offset == len("SELECT 'ä\N{SNOWMAN}' FRM ")
     assert refused.value.name == "SQLITE_ERROR"
 
 
-def test_late_and_large_statements_end(database: Database) -> None:
+def test_slow_and_large_statements_are_stopped(database: Database) -> None:
     endless = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT x FROM r"
     attempt(database, "CREATE TABLE t(a)")
     with pytest.raises(StatementError, match="too long"):
@@ -240,9 +238,7 @@ REFUSED_ROWS = {
 
 
 @pytest.mark.parametrize("sql", REFUSED_ROWS)
-def test_a_write_whose_rows_are_refused_is_undone_and_harms_nobody(
-    database: Database, sql: str
-) -> None:
+def test_a_write_whose_rows_are_refused_is_rolled_back_alone(database: Database, sql: str) -> None:
     attempt(database, "CREATE TABLE t(a)", "INSERT INTO t VALUES (0)")
     with pytest.raises(StatementError) as refused:
         attempt(database, sql, room=1000)
@@ -268,7 +264,7 @@ def test_a_refused_write_is_undone_alone_within_a_transaction(database: Database
     assert attempt(database, "SELECT a FROM t")[0].rows == [(0,)]
 
 
-def test_an_error_that_is_kept_does_not_keep_its_snapshot(database: Database) -> None:
+def test_a_retained_error_does_not_retain_its_snapshot(database: Database) -> None:
     attempt(database, "CREATE TABLE t(a)", "INSERT INTO t VALUES (1), (2)")
 
     def fail(*_: Any) -> None:
@@ -286,7 +282,7 @@ def test_an_error_that_is_kept_does_not_keep_its_snapshot(database: Database) ->
     assert database.read(lambda session: list(session.execute("SELECT a FROM t"))) == []
 
 
-def test_rows_are_given_as_they_are_found(database: Database) -> None:
+def test_rows_are_streamed_as_they_are_produced(database: Database) -> None:
     rows = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT x, 1 AS y FROM r"
 
     def first(session: Any) -> list[int]:
@@ -294,7 +290,7 @@ def test_rows_are_given_as_they_are_found(database: Database) -> None:
 
         def take(columns: list[tuple[str, str]], found: Iterable[Any]) -> None:
             assert [name for name, _ in columns] == ["x", "y"]
-            taken.extend(x for x, _ in islice(found, 100))  # of rows without end
+            taken.extend(x for x, _ in islice(found, 100))  # the result is endless
             raise StopAsyncIteration
 
         with pytest.raises(StopAsyncIteration):
@@ -305,7 +301,7 @@ def test_rows_are_given_as_they_are_found(database: Database) -> None:
     assert database.read(first) == list(range(1, 101))
 
 
-def test_a_look_that_is_to_be_short_ends_soon_and_knows_the_connection(database: Database) -> None:
+def test_an_inline_query_is_stopped_early_and_sees_the_connection_state(database: Database) -> None:
     state = ConnectionState(last_insert_rowid=7, changes=2)
 
     def looked(session: Any, sql: str, *more: Any) -> Any:
@@ -341,7 +337,7 @@ MANY_ROWS = (
         ),
     ],
 )
-def test_a_statement_that_takes_more_than_its_member_can_spare_ends(
+def test_a_statement_that_exceeds_the_members_resources_is_stopped(
     database: Database, monkeypatch: pytest.MonkeyPatch, sql: str, name: str, why: str
 ) -> None:
     monkeypatch.setattr(SUPERVISOR, "budget_bytes", 30 << 20)
@@ -353,7 +349,7 @@ def test_a_statement_that_takes_more_than_its_member_can_spare_ends(
     assert len(attempt(database, sql.format(MANY_ROWS.format(1000)))[0].rows) == 1
 
 
-def test_a_deferred_key_is_due_at_the_end_of_the_request_that_broke_it(database: Database) -> None:
+def test_a_deferred_foreign_key_fails_the_request_that_violated_it(database: Database) -> None:
     attempt(database, "CREATE TABLE p(a PRIMARY KEY)", "CREATE TABLE c(a REFERENCES p)")
     attempt(
         database,
@@ -370,7 +366,7 @@ def test_a_deferred_key_is_due_at_the_end_of_the_request_that_broke_it(database:
 
 
 class Oracle:
-    """Python's own sqlite3 on a database of its own."""
+    """Python's sqlite3 on a separate database, as a reference."""
 
     def __init__(self) -> None:
         self.connection = sqlite3.connect(":memory:", isolation_level=None)
@@ -411,7 +407,7 @@ SCHEMA = (
 
 
 def _statement(random: Random) -> tuple[Any, ...]:
-    """Return a statement with its runs; some are refused."""
+    """Return a random statement with its parameter sets. Some of them fail."""
     number, name = random.randint(1, 12), f"name {random.randint(1, 12)}"
     total = random.choice((1.5, 20, -1, None))
     details = json.dumps({"n": number})
@@ -435,7 +431,7 @@ def _statement(random: Random) -> tuple[Any, ...]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_results_and_errors_are_those_of_sqlite3(database: Database, seed: int) -> None:
+def test_results_and_errors_match_sqlite3(database: Database, seed: int) -> None:
     random, oracle = Random(seed), Oracle()
     for sql in SCHEMA:
         assert ours(database, sql) == oracle.run(sql)
@@ -467,7 +463,7 @@ def test_queries_do_not_find_the_servers_tables(query: str, found: list[str]) ->
     assert [name for (name,) in connection.execute(without_ours(query))] == found
 
 
-def test_an_error_is_where_it_stands_though_the_servers_tables_are_hidden(
+def test_the_error_offset_is_correct_when_the_servers_tables_are_hidden(
     database: Database,
 ) -> None:
     query = "SELECT naïve, absent FROM (SELECT name AS naïve FROM sqlite_master)"
@@ -486,32 +482,32 @@ def test_a_savepoint_that_a_transaction_has_compiled_is_refused_in_a_request(
     attempt(database, "CREATE TABLE t(a)")
     database.begin()
     for _ in range(2):
-        with suppress(StatementError):  # there is none of this name
+        with suppress(StatementError):  # no savepoint has this name
             database.within(step)
     database.abandon()
     with pytest.raises(StatementError, match="interactive transaction"):
         attempt(database, "INSERT INTO t VALUES (1)", text)
 
 
-def test_a_write_of_a_transaction_may_be_a_request_as_well(database: Database) -> None:
+def test_a_write_compiled_for_a_transaction_also_works_as_a_request(database: Database) -> None:
     attempt(database, "CREATE TABLE t(a)")
     insert = "INSERT INTO t VALUES (1)"
     options = {"is_late": bool, "result_bytes_max": 0, "savepoints": True}
     database.begin()
-    for _ in range(2):  # each within a savepoint of ours
+    for _ in range(2):  # each inside one of the server's savepoints
         database.within(lambda session: Statements(session, **options).run(insert))
     database.commit()
     assert attempt(database, insert, "SELECT count(*) FROM t")[1].rows == [(3,)]
 
 
-def test_a_parameter_without_a_value_is_named(database: Database) -> None:
+def test_a_missing_parameter_is_named_in_the_error(database: Database) -> None:
     with pytest.raises(StatementError, match=":size"):
         attempt(database, ("SELECT :size", {"siez": 1}))
     with pytest.raises(StatementError, match=r"uses 1 and there are 2 supplied\.'"):
         attempt(database, ("SELECT ?", (1, 2)))
 
 
-def test_columns_are_those_that_the_rows_have_however_often_it_was_asked_before(
+def test_column_names_match_the_rows_even_for_a_cached_statement(
     database: Database,
 ) -> None:
     def looked(session: Any) -> list[str]:
@@ -535,7 +531,7 @@ def test_columns_are_those_that_the_rows_have_however_often_it_was_asked_before(
         attempt(database, change)
 
 
-def test_columns_are_those_of_the_table_that_has_taken_the_place_of_another(
+def test_column_names_follow_a_table_that_was_replaced(
     database: Database,
 ) -> None:
     def looked(session: Any) -> list[str]:
@@ -546,10 +542,10 @@ def test_columns_are_those_of_the_table_that_has_taken_the_place_of_another(
         attempt(database, f"CREATE TABLE t({', '.join(columns)})")
         assert [database.read(looked) for _ in range(8)] == [columns] * 8
         attempt(database, "DROP TABLE t")
-        assert [database.read(looked) for _ in range(8)] == [[]] * 8  # refused meanwhile
+        assert [database.read(looked) for _ in range(8)] == [[]] * 8  # refused in the meantime
 
 
-def test_pragmas_tell_of_tables_that_others_have_made_meanwhile(database: Database) -> None:
+def test_pragmas_see_tables_that_another_connection_created(database: Database) -> None:
     def indexes(session: Any) -> int:
         found = look(session, "PRAGMA index_list('t')", ())
         assert found is not None

@@ -1,4 +1,4 @@
-"""Which tables statements read and write, those that nobody wrote into them too."""
+"""The tables that statements read and write, including those that they use indirectly."""
 
 from __future__ import annotations
 
@@ -55,16 +55,14 @@ def names(text: str | None) -> Tables:
 
 
 @pytest.mark.parametrize("sql", CASES)
-def test_a_statement_tells_its_tables_the_second_time_too(
-    session: apsw.Connection, sql: str
-) -> None:
+def test_a_cached_statement_still_reports_its_tables(session: apsw.Connection, sql: str) -> None:
     reads, writes = map(names, CASES[sql])
     assert run(session, sql) == (writes, reads)
-    if writes is not None:  # else it can not be done twice
+    if writes is not None:  # otherwise it cannot run twice
         assert run(session, sql) == (writes, reads)
 
 
-def test_what_it_touches_after_a_change_of_the_schema_is_told(session: apsw.Connection) -> None:
+def test_tables_are_reported_after_a_schema_change(session: apsw.Connection) -> None:
     insert, query = "INSERT INTO log VALUES(1)", "SELECT n FROM counted"
     assert run(session, insert)[0] == {"log"}
     assert run(session, query)[1] == {"counted", "parent"}
@@ -76,24 +74,24 @@ def test_what_it_touches_after_a_change_of_the_schema_is_told(session: apsw.Conn
     assert found >= {"counted", "child"}
 
 
-def test_statements_that_are_compiled_but_forgotten_touch_everything(
+def test_a_compiled_statement_without_a_cached_record_accesses_all_tables(
     session: apsw.Connection,
 ) -> None:
     query = "SELECT t FROM log"
     assert run(session, query)[1] == {"log"}
-    Guard.of(session)._known.clear()  # as after many others, were they too long to be kept
+    Guard.of(session)._known.clear()  # as if many other statements had evicted it
     assert run(session, query)[1] is None
 
 
-def test_virtual_tables_may_touch_everything(session: apsw.Connection) -> None:
+def test_virtual_tables_may_access_all_tables(session: apsw.Connection) -> None:
     session.execute("CREATE VIRTUAL TABLE words USING fts5(t, content='log')")
     assert run(session, "SELECT * FROM words")[1] is None  # it reads the other table
     assert run(session, "INSERT INTO log VALUES(1)")[0] is None
 
 
-def test_a_schema_that_was_taken_back_hides_no_virtual_table(session: apsw.Connection) -> None:
+def test_a_rolled_back_schema_hides_no_virtual_table(session: apsw.Connection) -> None:
     session.execute("BEGIN; SAVEPOINT request")
-    for number in range(6):  # as many changes of the schema as a virtual table takes
+    for number in range(6):  # as many schema changes as creating a virtual table makes
         session.execute(f"CREATE TABLE plain{number}(a)")
     taken_back = session.execute("PRAGMA schema_version").get
     assert run(session, "INSERT INTO plain0 VALUES(1)")[0] == {"plain0"}

@@ -1,4 +1,4 @@
-"""Bytes that a database uses besides whole pages of its file are verified too."""
+"""Data that a database reads other than as whole pages of its file is also verified."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from dqlite_py.vfs.sums import ImageSums, PageSums
 from tests.kit.replicated import create, execute, statement
 
 PAGE_BYTES = 4096
-FOREIGN_KEYS_BYTE = 67  # of the header; see vfs.genesis
+FOREIGN_KEYS_BYTE = 67  # its offset in the header; see vfs.file_header
 
 
 class RecordingDisk(OsDisk):
-    """Keeps the last file that was opened, which has no name once it is in use."""
+    """A disk that keeps the last opened file, because that file is unlinked while in use."""
 
     file: OsFile
 
@@ -59,7 +59,7 @@ def test_a_damaged_header_does_not_turn_foreign_keys_off(tmp_path: Path) -> None
         assert database.read(statement("PRAGMA foreign_keys")) == [(1,)]
 
 
-def test_no_checksum_is_learned_from_a_page_that_an_unfinished_checkpoint_wrote() -> None:
+def test_no_checksum_is_computed_from_a_page_that_an_unfinished_checkpoint_wrote() -> None:
     sums = PageSums(PAGE_BYTES, array("I"))
     sums.forget([2])
     sums.learn(1, os.urandom(3 * PAGE_BYTES))

@@ -1,4 +1,4 @@
-"""The first and last frame of a region, and what an overwritten frame forgets."""
+"""The first and last frames of a wal-index region, and overwritten frames."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The byte form of a commit, and the page that all members start from."""
+"""The encodings of a commit, and the empty database that all members start from."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def some_batch(page_size: int, count: int) -> FrameBatch:
 
 @pytest.mark.parametrize("page_size", PAGE_SIZES)
 @pytest.mark.parametrize("count", [1, 2, 50])
-def test_a_batch_survives_the_journey(page_size: int, count: int) -> None:
+def test_a_batch_round_trips(page_size: int, count: int) -> None:
     batch = some_batch(page_size, count)
     data = encode(batch)
     assert data[0] == FULL_IMAGES_LZ4
@@ -45,7 +45,7 @@ def test_repetitive_pages_are_compressed() -> None:
 
 
 @pytest.mark.parametrize("cut", [0, 1, 5, 15, 40, -1])
-def test_a_cut_batch_is_refused(cut: int) -> None:
+def test_a_truncated_batch_is_refused(cut: int) -> None:
     with pytest.raises(InvariantBroken):
         decode(encode(some_batch(512, 3))[:cut])
 
@@ -68,7 +68,7 @@ def test_a_wrong_header_is_refused(at: int) -> None:
 
 
 @pytest.mark.parametrize("page_size", PAGE_SIZES)
-def test_genesis_is_an_empty_database_in_wal_mode(tmp_path: Path, page_size: int) -> None:
+def test_the_initial_image_is_an_empty_database_in_wal_mode(tmp_path: Path, page_size: int) -> None:
     image = genesis_image(page_size)
     assert len(image) == page_size == page_size_of(image)
     assert page_count_of(image) == 1
@@ -83,7 +83,7 @@ def test_genesis_is_an_empty_database_in_wal_mode(tmp_path: Path, page_size: int
     session.close()
 
 
-def test_genesis_never_changes() -> None:
+def test_the_initial_image_never_changes() -> None:
     """Members of different versions must start from the same bytes."""
     for keys_hold, digest in (
         (True, "33e25de54641a08e047cbee056003fec9389889430ca005cb95a99f4577221fb"),
@@ -108,7 +108,7 @@ def test_only_wal_databases_have_a_page_size() -> None:
 
 
 def changed(batch: FrameBatch) -> FrameBatch:
-    """Return the batch with a few other bytes in each page."""
+    """Return the batch with a few bytes changed in each page."""
     random = Random(9)
     pages = [
         (number, image[:100] + random.randbytes(30) + image[130:]) for number, image in batch.pages
@@ -117,19 +117,19 @@ def changed(batch: FrameBatch) -> FrameBatch:
 
 
 @pytest.mark.parametrize("page_size", PAGE_SIZES)
-def test_deltas_are_small_and_make_the_same_pages(page_size: int) -> None:
+def test_deltas_are_small_and_produce_the_same_pages(page_size: int) -> None:
     before = some_batch(page_size, 20)
     after, images = changed(before), dict(before.pages)
-    images.pop(8)  # one that was not there
+    images.pop(8)  # a page without a previous image
     data = encode_deltas(after, lambda number: images.get(number, b""))
     assert decode(data, images.__getitem__) == after
-    if page_size < 65536:  # so far back lz4 does not look
+    if page_size < 65536:  # LZ4 does not look that far back
         assert len(data) < 20 * 120 + 2 * page_size
     assert has_deltas(data)
     assert not has_deltas(encode(after))
 
 
-def test_a_delta_on_another_page_is_lost_and_never_data() -> None:
+def test_a_delta_on_the_wrong_page_gives_a_lost_page() -> None:
     before = some_batch(4096, 4)
     after, images = changed(before), dict(before.pages)
     data = encode_deltas(after, images.__getitem__)
@@ -143,7 +143,7 @@ def test_a_delta_on_another_page_is_lost_and_never_data() -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 5, 11, 20, 40, -1])
-def test_deltas_that_are_cut_are_refused(cut: int) -> None:
+def test_truncated_deltas_are_refused(cut: int) -> None:
     before = some_batch(512, 3)
     data = encode_deltas(changed(before), dict(before.pages).__getitem__)
     with pytest.raises(InvariantBroken):

@@ -1,4 +1,4 @@
-"""What aborted work leaves in the WAL and its index never counts."""
+"""Frames and wal-index entries left by aborted work are never used."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_leftovers_of_an_aborted_spill_never_count(tmp_path: Path) -> None:
         execute(leader, abandon)
     assert spilled[0] > 50
     assert leader.position() == position
-    # What was a leader becomes a follower: its index still holds those entries.
+    # The former leader becomes a follower, and its index still has those entries.
     batch = execute(follower, INSERT).batch
     assert batch is not None
     follower.set_committed(follower.position())
@@ -94,8 +94,9 @@ def test_leftovers_of_an_aborted_spill_never_count(tmp_path: Path) -> None:
 
 
 def test_a_checkpoint_below_speculation_outlives_its_rollback(tmp_path: Path) -> None:
-    """SQLite's own skips pages that have newer frames. If those are taken back, and the older ones
-    have been given up, the page would be in no place at all.
+    """SQLite's own checkpoint skips pages that have newer frames.
+
+    If those were rolled back after the older frames were dropped, the page would be lost.
     """
     leader, follower = create(tmp_path, "leader"), create(tmp_path, "follower")
     replicate(leader, [follower], MAKE, INSERT)
@@ -121,9 +122,11 @@ SOURCES = [
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: path.name)
-def test_no_source_does_what_would_undermine_the_locks(path: Path) -> None:
-    """A BEGIN IMMEDIATE around an injection leaves that connection with a stale cache, and closing
-    a descriptor of the database file drops SQLite's lock on it.
+def test_the_sources_do_not_undermine_the_locks(path: Path) -> None:
+    """Two things would undermine them.
+
+    A BEGIN IMMEDIATE around an injection leaves that connection with a stale cache. Closing a
+    descriptor of the database file releases SQLite's lock on it.
     """
     text = path.read_text()
     assert "IMMEDIATE" not in text

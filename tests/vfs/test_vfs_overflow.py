@@ -1,4 +1,4 @@
-"""Commits too large for memory: taken in pieces, put in place in pieces, shown at once."""
+"""Commits too large for memory are captured and injected in batches, but published atomically."""
 
 from __future__ import annotations
 
@@ -59,7 +59,9 @@ def follow(follower: Database, parts: list[FrameBatch]) -> None:
 
 
 @pytest.mark.parametrize("small_cache", [False, True])
-def test_it_is_shown_with_its_last_pages(tmp_path: Path, small_cache: bool) -> None:
+def test_a_large_commit_becomes_visible_with_its_last_batch(
+    tmp_path: Path, small_cache: bool
+) -> None:
     leader = database(tmp_path, "leader", small_cache=small_cache)
     follower = database(tmp_path, "follower")
     for job in (MAKE, SMALL, FILL, SMALL, FILL, SMALL):
@@ -75,7 +77,7 @@ def test_it_is_shown_with_its_last_pages(tmp_path: Path, small_cache: bool) -> N
     for each in (leader, follower):
         assert each.overflows
         assert each.wal_bytes < 3 * LARGE_BYTES
-        assert not (tmp_path / f"{Path(each.path).stem}-overflow").exists()  # it has no name
+        assert not (tmp_path / f"{Path(each.path).stem}-overflow").exists()  # it is unlinked
         assert each.checkpoint().complete
         assert each.restart_wal()
         assert not each.overflows
@@ -93,11 +95,11 @@ def test_any_history_gives_equal_bytes(tmp_path: Path, seed: int) -> None:
         outcome = execute(leader, *workload.batch())
         if outcome.batch is None:
             continue
-        if random.random() < 0.2:  # what is not committed moves, and is found all the same
+        if random.random() < 0.2:  # uncommitted frames move, and are still found
             assert leader.checkpoint().complete
             leader.restart_wal()
         parts = parts_of(outcome.batch, random.randint(1, 9))
-        if random.random() < 0.2:  # its end never comes
+        if random.random() < 0.2:  # its last batch never arrives
             for part in parts[:-1]:
                 follower.inject_ahead(travelled(part))
             leader.rollback_to_committed()
@@ -114,10 +116,10 @@ def test_any_history_gives_equal_bytes(tmp_path: Path, seed: int) -> None:
     follower.close()
 
 
-def test_under_constant_load_the_disk_has_its_room_back(
+def test_under_constant_load_overflow_space_is_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each commit is there before the file has the last one, so the overflow is never empty."""
+    """Each commit arrives before the previous one is checkpointed, so the overflow stays in use."""
     monkeypatch.setattr("dqlite_py.vfs.overflow.PIECE_BYTES", 1 << 20)
     disk = CountedDisk()
     leader = create(
@@ -127,7 +129,7 @@ def test_under_constant_load_the_disk_has_its_room_back(
         large_bytes=LARGE_BYTES,
     )
     leader.set_committed(execute(leader, MAKE).position)
-    for _ in range(8):  # of 1.2 MB
+    for _ in range(8):  # 1.2 MB each
         hold = leader.hold()
         outcome = execute(leader, FILL)
         assert leader.checkpoint(hold.position).complete
@@ -140,15 +142,15 @@ def test_under_constant_load_the_disk_has_its_room_back(
     assert disk.used_bytes() == 0
 
 
-def test_who_goes_on_to_write_has_none_of_what_never_ended(tmp_path: Path) -> None:
+def test_a_later_write_discards_an_unfinished_large_commit(tmp_path: Path) -> None:
     leader, follower = database(tmp_path, "leader"), database(tmp_path, "follower")
     for each in (leader, follower):
         each.set_committed(execute(each, MAKE).position)
-        assert each.checkpoint().complete  # so the first of the pages begin the WAL anew
+        assert each.checkpoint().complete  # so the first batch restarts the WAL
     before = image(follower)
     for part in parts_of(execute(leader, FILL).batch, 7)[:-1]:
         follower.inject_ahead(travelled(part))
-    assert not follower.restart_wal()  # it would take them away
+    assert not follower.restart_wal()  # that would remove the staged frames
     leader.rollback_to_committed()
     assert image(leader) == image(follower) == before
     for each in (leader, follower):
@@ -159,7 +161,7 @@ def test_who_goes_on_to_write_has_none_of_what_never_ended(tmp_path: Path) -> No
 
 
 class CountedDisk(OsDisk):
-    """Knows how large the files are that are still open, named or not."""
+    """A disk that tracks the total size of its open files, even if they are unlinked."""
 
     def __init__(self) -> None:
         self._opened: list[OsFile] = []
@@ -174,7 +176,7 @@ class CountedDisk(OsDisk):
 
 
 class FailingFile:
-    """A file that can not be written."""
+    """A file whose writes fail."""
 
     def __init__(self, code: int) -> None:
         self._code = code
@@ -183,7 +185,7 @@ class FailingFile:
         raise OSError(self._code, os.strerror(self._code))
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing: no real file is open."""
 
 
 class FailingDisk(OsDisk):
@@ -196,7 +198,7 @@ class FailingDisk(OsDisk):
         return FailingFile(self._code)
 
 
-def test_a_full_disk_refuses_the_transaction_but_not_what_is_committed(tmp_path: Path) -> None:
+def test_a_full_disk_refuses_a_local_transaction_but_not_a_committed_one(tmp_path: Path) -> None:
     overflow = Overflow(FailingDisk(), f"{tmp_path}/overflow")
     full = create(tmp_path, "full", overflow=overflow, large_bytes=LARGE_BYTES)
     leader = database(tmp_path, "leader")
@@ -218,7 +220,7 @@ def test_a_full_disk_refuses_the_transaction_but_not_what_is_committed(tmp_path:
     full.close()
 
 
-def test_a_failing_disk_is_no_full_one(tmp_path: Path) -> None:
+def test_a_disk_error_is_not_treated_as_a_full_disk(tmp_path: Path) -> None:
     overflow = Overflow(FailingDisk(errno.EIO), f"{tmp_path}/overflow")
     leader = create(tmp_path, "leader", overflow=overflow, large_bytes=LARGE_BYTES)
     leader.set_committed(execute(leader, MAKE).position)
@@ -227,7 +229,7 @@ def test_a_failing_disk_is_no_full_one(tmp_path: Path) -> None:
     leader.close()
 
 
-def test_what_can_not_be_read_back_is_an_error_of_the_disk() -> None:
+def test_a_failed_overflow_read_is_a_disk_error() -> None:
     disk = SimulatedDisk(Random(0))
     overflow = Overflow(disk, "/overflow")
     overflow.write(bytes(4096), 0, 4096)
@@ -238,9 +240,7 @@ def test_what_can_not_be_read_back_is_an_error_of_the_disk() -> None:
         overflow.read(4096, 0)
 
 
-def test_a_checkpoint_syncs_little_at_a_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_checkpoint_syncs_in_small_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint, "UNSYNCED_BYTES_MAX", 50 * 4096)
     synced = []
 
@@ -260,8 +260,10 @@ def test_a_checkpoint_syncs_little_at_a_time(
     one.close()
 
 
-def test_it_is_synced_while_it_grows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log's own sync would wait for all of it otherwise."""
+def test_the_overflow_is_synced_while_it_grows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the Raft log's fsync would wait for all of it."""
     synced: list[OsFile] = []
     monkeypatch.setattr(OsFile, "fdatasync", lambda file: synced.append(file))
     overflow = Overflow(OsDisk(), str(tmp_path / "overflow"))

@@ -1,4 +1,4 @@
-"""What SQLite never asks of the virtual files, and contradictions that stop the member."""
+"""File operations that SQLite never requests, and inconsistencies that stop the member."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_batch_that_unpacks_to_less_than_it_claims_is_refused() -> None:
         frames.decode(whole[:header] + one[header:])
 
 
-def test_rollback_goes_back_only(database: Database) -> None:
+def test_rollback_cannot_move_forward(database: Database) -> None:
     wal, index = database._wal, database._index
     with pytest.raises(InvariantBroken, match="rollback from 0 up to 1"):
         rollback(wal, index, 1, 1)
@@ -71,7 +71,7 @@ def test_rollback_under_a_reader_stops_the_member(database: Database) -> None:
     connection.close()
 
 
-def test_frames_behind_the_end_read_as_nothing() -> None:
+def test_frames_beyond_the_end_read_as_empty() -> None:
     wal = VirtualWal(PAGE_SIZE)
     assert wal.xRead(FRAME_HEADER_BYTES + PAGE_SIZE, WAL_HEADER_BYTES) == b""
     assert wal.xRead(PAGE_SIZE, WAL_HEADER_BYTES + FRAME_HEADER_BYTES) == b""
@@ -83,7 +83,7 @@ def test_recovery_of_an_empty_wal_finds_nothing_and_is_not_counted() -> None:
     assert wal.recoveries == 0
 
 
-def test_a_header_voids_what_was_there_and_nothing_else() -> None:
+def test_writing_the_header_discards_only_the_existing_frames() -> None:
     wal = VirtualWal(PAGE_SIZE)
     wal.add([1], [bytes(PAGE_SIZE)], 1)
     wal.frame_limit, generation = 7, wal.generation
@@ -91,7 +91,7 @@ def test_a_header_voids_what_was_there_and_nothing_else() -> None:
     assert (wal.frame_limit, wal.generation, wal.images) == (7, generation, [])
 
 
-def test_wal_answers_as_a_file_that_nobody_locks() -> None:
+def test_wal_behaves_as_a_file_without_locks() -> None:
     wal = VirtualWal(PAGE_SIZE)
     assert wal.xCheckReservedLock() is False
     assert wal.xFileControl(0, 0) is False
@@ -114,8 +114,8 @@ def test_other_files_are_sqlites_own_and_a_wal_is_never_deleted(tmp_path: Path) 
     vfs.unregister()
 
 
-def test_whoever_waits_for_the_disk_has_given_the_interpreter_up(tmp_path: Path) -> None:
-    """apsw's own sync keeps it, and with it the whole server, for as long as the disk takes."""
+def test_writes_and_syncs_release_the_gil(tmp_path: Path) -> None:
+    """apsw's own sync holds the GIL, which blocks the whole server, while it waits for the disk."""
     assert not wal._SyncCall._flags_ & ctypes._FUNCFLAG_PYTHONAPI  # type: ignore[attr-defined]
     path = str(tmp_path / "one.sqlite")
     flags = apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE
@@ -126,7 +126,7 @@ def test_whoever_waits_for_the_disk_has_given_the_interpreter_up(tmp_path: Path)
     assert Path(path).read_bytes() == b"x" * PAGE_SIZE
 
 
-def test_a_large_temporary_file_is_given_back_in_steps() -> None:
+def test_a_large_temporary_file_is_truncated_in_steps() -> None:
     flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_EXCLUSIVE
     file = TemporaryFile(
         BASE_VFS, None, [flags | apsw.SQLITE_OPEN_TEMP_DB | apsw.SQLITE_OPEN_DELETEONCLOSE, 0]

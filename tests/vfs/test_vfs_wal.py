@@ -1,4 +1,4 @@
-"""The WAL that SQLite takes for a file: every kind of access, and the index beside it."""
+"""Every kind of file access to the virtual WAL, and its wal-index."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_a_capture_is_exactly_one_commit() -> None:
             capture(filled(*frames), 0, end)
 
 
-# --- recovery: expected never, but it must be right -------------------------------------------
+# --- recovery: never expected, but it must be correct ---------------------------------------------
 @pytest.mark.parametrize("page_size", PAGE_SIZES)
 def test_sqlite_can_rebuild_the_index_from_the_frames(tmp_path: Path, page_size: int) -> None:
     leader = create(tmp_path, "leader", page_size)
@@ -144,8 +144,8 @@ def test_sqlite_can_rebuild_the_index_from_the_frames(tmp_path: Path, page_size:
 
 
 # --- the wal-index ----------------------------------------------------------------------------
-def test_our_header_is_the_one_that_sqlite_would_write(database: Database) -> None:
-    """Only the change counter and the frame checksums, which nobody reads, may differ."""
+def test_the_wal_index_header_matches_sqlites(database: Database) -> None:
+    """Only the change counter and the unused frame checksums may differ."""
     index = database._index
     theirs = index._words[0:12].tolist()
     index.publish(index.max_frame, index.page_count)
@@ -166,7 +166,7 @@ def header_sum(words: list[int]) -> list[int]:
     return [s0, s1]
 
 
-def test_our_index_entries_are_the_ones_that_sqlite_would_make(tmp_path: Path) -> None:
+def test_the_wal_index_entries_match_sqlites(tmp_path: Path) -> None:
     leader, follower = create(tmp_path, "leader", 512), create(tmp_path, "follower", 512)
     replicate(leader, [follower], MAKE)
     for _ in range(500):
