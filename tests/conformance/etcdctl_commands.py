@@ -259,15 +259,15 @@ TOPICS = {
 
 # Commands and options that are not compared, with the reason.
 NOT_COMPARED = {
-    "help": "asks no server",
-    "options": "asks no server",
-    "completion": "asks no server",
-    "snapshot status": "reads a file of bbolt; ours is one of SQLite",
-    "snapshot restore": "writes a member of etcd's from a file of bbolt",
-    "defrag --data-dir": "works on the files of a stopped member of etcd's",
-    "downgrade": "takes the version before the one that the server presents",
+    "help": "contacts no server",
+    "options": "contacts no server",
+    "completion": "contacts no server",
+    "snapshot status": "reads a bbolt file, and this server's snapshot is a SQLite file",
+    "snapshot restore": "creates an etcd data directory from a bbolt file",
+    "defrag --data-dir": "works on the files of a stopped etcd member",
+    "downgrade": "depends on the version that the server reports",
     "make-mirror": "never ends, and prints how many keys it has copied every 30 s; "
     "`tests/conformance/test_etcdctl_live.py` mirrors from here to etcd and back",
-    "check perf": "prints what it measures; `--long` runs it to its end there",
-    "check datascale": "prints what it measures; `--long` runs it to its end there",
+    "check perf": "prints measurements; `--long` runs it to completion",
+    "check datascale": "prints measurements; `--long` runs it to completion",
 }

@@ -99,12 +99,12 @@ def keep(finding: Finding, folder: Path | None, version: EtcdVersion) -> None:
 
 def summary(pair: Pair, seed: int, rounds: int) -> str:
     tally = pair.tally
-    compared = f"{tally.answers} answers compared, {tally.refusals} of them errors"
+    compared = f"{tally.answers} responses compared, {tally.refusals} of them errors"
     calls = ", ".join(f"{name} {many}" for name, many in sorted(tally.calls.items()))
     known = (one.name for one in ACCEPTED if pair.version in one.versions)
     met = (f"accepted: {name}: {tally.accepted.get(name, 0)} times" for name in known)
-    met = (*met, *(f"no answer in time, once: {call}" for call in tally.late))
-    met = (*met, *(f"servers made anew: {reason}" for reason in tally.renewed))
+    met = (*met, *(f"timed out once: {call}" for call in tally.late))
+    met = (*met, *(f"servers replaced: {reason}" for reason in tally.renewed))
     lines = [
         f"seeds {seed} to {seed + rounds - 1}: {tally.sequences} sequences, {compared}",
         f"calls: {calls}",
@@ -118,11 +118,11 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--minutes", type=float, default=10.0, help="for all versions of etcd")
     parser.add_argument("--etcd", choices=VERSIONS, action="append", help="only this version")
     parser.add_argument("--seed", type=int, default=secrets.randbelow(10**6))
-    parser.add_argument("--rounds", type=int, default=-1, help="so many at most")
+    parser.add_argument("--rounds", type=int, default=-1, help="maximum number of rounds")
     parser.add_argument("--examples", type=int, default=EXAMPLES_A_ROUND, help="in each round")
     parser.add_argument("--whole", action="store_true", help="do not look for smaller sequences")
-    parser.add_argument("--calls", default="", help="only these, with commas between")
-    parser.add_argument("--keep", type=Path, help="folder for what is found, one file each")
+    parser.add_argument("--calls", default="", help="comma-separated calls to compare")
+    parser.add_argument("--keep", type=Path, help="directory to save each finding in")
     parser.add_argument("--case", type=Path, help="run one such file instead")
     return parser.parse_args()
 

@@ -161,23 +161,23 @@ def _leases_of_nobody(found: Found) -> bool:
 
 ACCEPTED: tuple[Accepted, ...] = (
     Accepted(
-        name="words of the parser",
+        name="parser error messages",
         calls=tuple(METHODS),
-        etcd="Says what Go's parser says of a message that can not be read.",
-        ours=(
-            "Says what Python's parser says, with the same code, and after the same words as etcd."
+        etcd="Returns the message of Go's parser for an unparsable request.",
+        ours="Returns the message of Python's parser, with the same code and prefix as etcd.",
+        reason=(
+            "The rest of the text comes from the library, and also differs between etcd versions."
         ),
-        reason="The rest of the text is the library's and differs between etcd's versions too.",
         covers=_refused_in_other_words,
     ),
     Accepted(
         name="known field of another wire type",
         calls=tuple(METHODS),
-        etcd="Refuses the message: INTERNAL, wrong wireType.",
-        ours="Takes the field for one it does not know, and ignores it.",
+        etcd="Rejects the message: INTERNAL, wrong wireType.",
+        ours="Treats the field as unknown and ignores it.",
         reason=(
-            "The protobuf specification says so, and etcd 3.7 does the same: its generated code "
-            "is no longer gogoproto's."
+            "The protobuf specification requires this. etcd 3.7, which no longer uses gogoproto, "
+            "does the same."
         ),
         covers=_refused_by_etcds_parser,
         apart=True,
@@ -186,7 +186,7 @@ ACCEPTED: tuple[Accepted, ...] = (
     Accepted(
         name="unknown sort order or target",
         calls=("Range", "RangeStream", "Txn"),
-        etcd="Takes any number for an order; a target that it does not know may end it.",
+        etcd="Accepts any number as an order, and may crash on an unknown target.",
         ours="INVALID_ARGUMENT, etcdserver: invalid sort option.",
         reason="So does etcd from 3.5.2 on.",
         covers=_sort_option_unknown,
@@ -194,28 +194,34 @@ ACCEPTED: tuple[Accepted, ...] = (
         versions=(OLDER,),
     ),
     Accepted(
-        name="a wrong request while the alarm CORRUPT is raised",
+        name="an invalid request during a CORRUPT alarm",
         calls=("Proclaim", "Resign", "LeaseGrant"),
-        etcd="Says that the cluster is corrupt.",
-        ours="Says that the key is not provided, or the lease's TTL too large.",
-        reason="Both refuse it, and both are right.",
+        etcd="Reports that the cluster is corrupt.",
+        ours="Reports that the key is missing, or that the lease's TTL is too large.",
+        reason="Both reject the request, and both errors are true.",
         covers=_wrong_and_corrupt,
     ),
     Accepted(
         name="HashKV at the compact revision",
         calls=("HashKV",),
-        etcd="Refuses the compact revision itself as compacted.",
-        ours="Answers with the checksum.",
-        reason="So does etcd from 3.6 on; that revision can be read by all other calls.",
+        etcd="Rejects the compact revision itself as compacted.",
+        ours="Returns the hash.",
+        reason="So does etcd from 3.6 on, and all other calls can read that revision.",
         covers=_hash_at_compaction,
         versions=(OLDER,),
     ),
     Accepted(
-        name="progress while a watcher waits for the future",
+        name="progress while a watcher waits for a future revision",
         calls=("Watch",),
-        etcd="Answers a request for progress at once, whatever the watchers have got.",
-        ours="No answer while a watcher of the stream is behind, or starts at a later revision.",
-        reason="So does etcd from 3.5.8 on: an answer means that all watchers are that far.",
+        etcd="Responds to a progress request immediately, regardless of the watchers' state.",
+        ours=(
+            "Does not respond while a watcher of the stream is behind or starts at a later "
+            "revision."
+        ),
+        reason=(
+            "So does etcd from 3.5.8 on: a response means that all watchers have reached its "
+            "revision."
+        ),
         covers=_progress_before_the_future,
         apart=True,
         versions=(OLDER,),
@@ -223,27 +229,27 @@ ACCEPTED: tuple[Accepted, ...] = (
     Accepted(
         name="progress on a stream without watchers",
         calls=("Watch",),
-        etcd="Answers.",
-        ours="No answer.",
-        reason="So does etcd from 3.5.8 on: there is nobody whose progress it could be.",
+        etcd="Responds.",
+        ours="Does not respond.",
+        reason="So does etcd from 3.5.8 on: there is no watcher whose progress it could report.",
         covers=_progress_without_watchers,
         apart=True,
         versions=(OLDER,),
     ),
     Accepted(
-        name="progress beside a watcher that was compacted",
+        name="progress on a stream with a compacted watcher",
         calls=("Watch",),
-        etcd="Answers no request for progress any more on a stream with such a watcher.",
-        ours="Answers for those that are left.",
-        reason="The watcher was cancelled, and the others wait for the answer.",
+        etcd="Stops responding to progress requests on that stream.",
+        ours="Responds for the remaining watchers.",
+        reason="The compacted watcher was cancelled, and the others are waiting for the response.",
         covers=_progress_beside_a_compacted_watcher,
         versions=(NEWER,),
     ),
     Accepted(
         name="watch that starts at a negative revision",
         calls=("Watch",),
-        etcd="Makes the watcher, and cancels it as compacted.",
-        ours="Answers that it is made and cancelled in one, with id -1 and the reason.",
+        etcd="Creates the watcher, and then cancels it as compacted.",
+        ours="Sends one response that is both created and cancelled, with ID -1 and the reason.",
         reason="So does etcd from 3.6 on.",
         covers=_begins_before_all_revisions,
         apart=True,
@@ -252,29 +258,29 @@ ACCEPTED: tuple[Accepted, ...] = (
     Accepted(
         name="ranges that are not streamed",
         calls=("RangeStream",),
-        etcd="Has no RangeStream: it is asked by Range instead, which knows no limits.",
-        ours="UNIMPLEMENTED for another order than that of keys, and with filters.",
-        reason="So does etcd 3.7, whose clients turn to Range then.",
+        etcd="Has no RangeStream, so the comparison uses Range, which has no such restrictions.",
+        ours="UNIMPLEMENTED for any order other than by key, and with filters.",
+        reason="So does etcd 3.7, whose clients then fall back to Range.",
         covers=_range_not_streamed,
         versions=(OLDER,),
     ),
     Accepted(
-        name="ranges that are streamed by another target than the key, in no order",
+        name="streamed ranges with a sort target other than the key and no order",
         calls=("RangeStream",),
         etcd=(
-            "Sorts each piece by itself and goes on after the last key of it: keys come twice, or "
-            "are not counted."
+            "Sorts each chunk separately and continues after its last key, so keys are repeated "
+            "or not counted."
         ),
-        ours="Answers as to the same Range.",
-        reason="Nobody wants the former.",
+        ours="Responds as to the same Range.",
+        reason="etcd's result is not useful to any client.",
         covers=_streamed_by_another_target,
         versions=(NEWER,),
     ),
     Accepted(
-        name="leases of keys without values",
+        name="leases in keys-only ranges",
         calls=("Range", "RangeStream", "Txn"),
-        etcd="With keys_only it leaves out the leases, unless the keys are sorted by value.",
-        ours="Tells them.",
+        etcd="Omits the leases with keys_only, unless the keys are sorted by value.",
+        ours="Returns them.",
         reason="So does etcd up to 3.6.",
         covers=_keys_without_leases,
         versions=(NEWER,),
@@ -282,41 +288,44 @@ ACCEPTED: tuple[Accepted, ...] = (
     Accepted(
         name="version to downgrade to",
         calls=("Downgrade",),
-        etcd="Can be downgraded to 3.4 only.",
-        ours="To 3.5 only.",
-        reason="It is the version before the one that a server presents.",
+        etcd="Can be downgraded only to 3.4.",
+        ours="Can be downgraded only to 3.5.",
+        reason="The target is the version before the one that a server reports.",
         covers=_downgrade_of_one_version,
         apart=True,
         versions=(OLDER,),
     ),
     Accepted(
-        name="cancelling a downgrade that is not there",
+        name="cancelling a downgrade that is not in progress",
         calls=("Downgrade",),
-        etcd="Answers FAILED_PRECONDITION, no inflight downgrade job.",
-        ours="OK: there is none afterwards.",
+        etcd="Returns FAILED_PRECONDITION, no inflight downgrade job.",
+        ours="Returns OK, because no downgrade is in progress afterwards.",
         reason="So does etcd from 3.6 on.",
         covers=_downgrade_not_there,
         versions=(OLDER,),
     ),
     Accepted(
-        name="which of a transaction's mistakes is told",
+        name="which of a transaction's errors is reported",
         calls=("Txn",),
-        etcd="Looks at all puts before any range, and at a put's key before its lease.",
-        ours="Tells the first in the order of the operations, and the lease before the key.",
+        etcd="Checks all puts before any range, and a put's key before its lease.",
+        ours=(
+            "Reports the first error in the order of the operations, and checks the lease before "
+            "the key."
+        ),
         reason="So does etcd 3.7.",
         covers=_first_mistake,
         versions=(OLDER,),
     ),
     Accepted(
-        name="leases that nobody was told of",
+        name="implicit leases whose ID is never returned",
         calls=("LeaseLeases", "Proclaim", "Resign", "Lock", "Campaign"),
         etcd=(
-            "Grants a lease of 60 s for every Proclaim and Resign that names none, and for a Lock "
-            "or Campaign that fails before it needs it; nobody learns its id. Without space for it "
-            "that is the reason to refuse."
+            "Grants a 60 s lease for every Proclaim and Resign without one, and for a Lock or "
+            "Campaign that fails before it needs it. The client never learns its ID. If there is "
+            "no space for that lease, the request fails for that reason."
         ),
-        ours="A lease is granted only to stand in line with.",
-        reason="It ends by itself and holds nothing.",
+        ours="Grants a lease only when a Lock or Campaign needs it for its key.",
+        reason="Such a lease expires by itself and has no keys.",
         covers=_leases_of_nobody,
     ),
     *ACCEPTED_OF_USERS,

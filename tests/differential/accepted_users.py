@@ -99,33 +99,38 @@ def _watch_denied(found: Found) -> bool:
 
 ACCEPTED_OF_USERS: tuple[Accepted, ...] = (
     Accepted(
-        name="words of refused upkeep",
+        name="errors of denied maintenance calls",
         calls=UPKEEP,
-        etcd="Answers UNKNOWN, auth: permission denied.",
-        ours="PERMISSION_DENIED, etcdserver: permission denied, and so for the other reasons.",
+        etcd="Returns UNKNOWN, auth: permission denied.",
+        ours=(
+            "PERMISSION_DENIED, etcdserver: permission denied, and likewise for the other auth "
+            "errors."
+        ),
         reason="So does etcd from 3.6 on.",
         covers=_upkeep_in_other_words,
         versions=(OLDER,),
     ),
     Accepted(
-        name="which of two reasons to refuse is told",
+        name="which of two errors is reported",
         calls=tuple(METHODS),
-        etcd="Looks at most requests before it looks at who asks.",
-        ours="Who asks comes first.",
-        reason="Whoever may not ask learns nothing about the request either.",
+        etcd="Validates most requests before it authorizes the caller.",
+        ours="Authorizes the caller first.",
+        reason="An unauthorized caller learns nothing about the request.",
         covers=_refused_for_two_reasons,
     ),
     Accepted(
         name="calls that need no user in 3.5.1",
         calls=UNCHECKED_BY_3_5,
         etcd=(
-            "Serves anybody, with authentication on: leases of other users' keys, "
-            "compaction, status, alarms, members, judging a downgrade; of transactions it looks at "
-            "puts without prev_kv and without lease, at deletions and at ranges, and not into "
-            "nested ones."
+            "Serves any client even with authentication enabled: leases of other users' keys, "
+            "compaction, status, alarms, members and downgrade validation. In a transaction it "
+            "authorizes deletions, ranges and puts, but not a put's prev_kv or lease, and not "
+            "nested transactions."
         ),
-        ours="Refused unless the user may do it.",
-        reason="Later versions close these one by one; a call that anybody may make is a hole.",
+        ours="Rejects the call unless the user has the permission.",
+        reason=(
+            "Later versions fix these one by one, because an unauthorized call is a security hole."
+        ),
         covers=_only_ours_is_not_allowed,
         apart=True,
         versions=(OLDER,),
@@ -133,18 +138,18 @@ ACCEPTED_OF_USERS: tuple[Accepted, ...] = (
     Accepted(
         name="transaction without operations",
         calls=("Txn",),
-        etcd="Answers anybody, with authentication on.",
-        ours="Answers users.",
-        reason="The answer's revision tells how busy the store is.",
+        etcd="Serves any client even with authentication enabled.",
+        ours="Serves only authenticated users.",
+        reason="The revision in the response reveals how busy the store is.",
         covers=_nothing_done_by_nobody,
         versions=(NEWER,),
     ),
     Accepted(
         name="users while an alarm is raised",
         calls=tuple(METHODS),
-        etcd="Does not look at users any more: everybody may do everything.",
-        ours="What the user may not do is refused, with an alarm or without.",
-        reason="A full disk must not open the store to everybody; fixed in later versions.",
+        etcd="Skips authorization, so any client may do anything.",
+        ours="Enforces permissions with or without an alarm.",
+        reason="A full disk must not open the store to every client. Later versions fix this.",
         covers=_unchecked_with_an_alarm,
         apart=True,
         versions=(OLDER,),
@@ -152,17 +157,17 @@ ACCEPTED_OF_USERS: tuple[Accepted, ...] = (
     Accepted(
         name="AuthStatus without root",
         calls=("AuthStatus",),
-        etcd="Tells root only.",
-        ours="Anybody may ask.",
-        reason="So does etcd from 3.7 on: clients ask it to find out whether to log in.",
+        etcd="Responds only to root.",
+        ours="Responds to any client.",
+        reason="So does etcd from 3.7 on: clients call it to find out whether to log in.",
         covers=_status_is_told,
         versions=(OLDER,),
     ),
     Accepted(
         name="a token while authentication is off",
         calls=tuple(METHODS),
-        etcd="Refuses a token that it does not know, though it asks for none.",
-        ours="Not looked at.",
+        etcd="Rejects an unknown token, although it requires none.",
+        ours="Ignores the token.",
         reason="So does etcd from 3.5.2 on: clients may be configured before it is enabled.",
         covers=_token_of_before,
         apart=True,
@@ -172,10 +177,10 @@ ACCEPTED_OF_USERS: tuple[Accepted, ...] = (
         name="watch that is not permitted",
         calls=("Watch",),
         etcd=(
-            "Answers with the watch id that was asked for, 0 if none was, and says "
-            "PermissionDenied whatever the reason."
+            "Responds with the requested watch ID, or 0 if there is none, and reports "
+            "PermissionDenied for any reason."
         ),
-        ours="Watch id -1, and the reason itself.",
+        ours="Responds with watch ID -1 and the actual reason.",
         reason="So does etcd from 3.5.5 on: 0 may be the id of another watcher of the stream.",
         covers=_watch_denied,
         apart=True,
@@ -195,18 +200,18 @@ ACCEPTED_OF_USERS: tuple[Accepted, ...] = (
         name="range without keys",
         calls=("Range", "RangeStream", "DeleteRange"),
         etcd=(
-            "Permitted where the user may begin, unless the search among several permissions "
-            "misses that one."
+            "Permits it if the user may access the start key, unless its search among several "
+            "permissions misses that one."
         ),
-        ours="Permitted where the user may begin.",
-        reason="There is nothing in it.",
+        ours="Permits it if the user may access the start key.",
+        reason="The range is empty.",
         covers=_reads_nothing,
     ),
     Accepted(
         name="permissions of the role root",
         calls=("RoleGet",),
-        etcd="Tells none that was not granted.",
-        ours="Tells that it may read and write everything.",
+        etcd="Returns only explicitly granted permissions.",
+        ours="Returns read and write permission for all keys.",
         reason="So does etcd from 3.6 on.",
         covers=_role_root,
         versions=(OLDER,),

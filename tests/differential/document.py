@@ -10,75 +10,75 @@ from tests.differential.methods import METHODS, NOT_COMPARED
 
 HEAD = """# Where this server differs from etcd
 
-From the tables that the comparison itself uses (`tests/differential/accepted.py`, `answers.py`,
-`methods.py`). docs/etcd.md has what users notice. `make diff` asks three
-members of this server and a real etcd the same random sequences of all calls: 3.5.1, which can be
-had as a Python package, and 3.7.3, which is built of its Go modules. Any difference that is not in
-this list fails it. Each entry is met by a test (`tests/differential/cases`), so an entry that has
-become untrue fails too. Where the two etcds differ the newer is right, unless clients of the older
-would notice. This server presents etcd 3.6.
+This list is generated from the tables that the comparison uses (in `tests/differential`).
+docs/etcd.md describes the differences that matter to users. `make diff` sends the same random
+sequences of all calls to three members of this server and to a real etcd: 3.5.1 from a Python
+package, and 3.7.3 built from its Go modules. It fails on any difference that is not in this list.
+A test reproduces each entry (`tests/differential/cases`), so an entry that is no longer true also
+fails. Where the two etcd versions differ, this server follows the newer one, unless that would
+break clients of the older one. It reports its version as etcd 3.6.
 """
 
 NOT_EQUAL = """
-## What can not be equal
-- Cluster ids, member ids, Raft terms; ids of leases that the server chooses (compared by order).
-- How events are shared out among watch responses. Compared are each watcher's events as one list;
-  no server may split a revision or head a response with an earlier one than its events have.
-- The order of elements that are equal in what a range is sorted by, and which of them a limit cuts.
-- What is left of a lease, to the second: only whether it is there.
-- HashKV of stores whose leases have ids that the servers chose: the ids are hashed too.
-- What a member knows of its own (serializable ranges, leases, hashes, status) may be a moment old:
-  it is asked again for two seconds.
-- HashKV of the newest revision after a store's first compaction, if that was at revision 0: 3.7.3
-  answers with the checksum of nothing.
-- A call that etcd does not answer in time, and does when the same is asked once more. The same for
-  Campaign and Lock on either server: they are given 0.4 s, and a machine that stands still for so
-  long lets one of them put its key and the other not.
+## What cannot be equal
+
+- Cluster IDs, member IDs and Raft terms. Lease IDs that the server chooses are compared by order.
+- The split of events into watch responses. Each watcher's events are compared as one list. No
+  server may split a revision, or send a header with an earlier revision than its events.
+- The order of keys that are equal in the sort target, and which of them a limit removes.
+- The remaining TTL of a lease. Only its existence is compared.
+- HashKV of stores with lease IDs that the servers chose, because those IDs are hashed too.
+- Responses from a member's local state (serializable ranges, leases, hashes, status), which may be
+  slightly stale. They are retried for two seconds.
+- HashKV of the newest revision after a first compaction at revision 0: 3.7.3 returns the hash of
+  an empty store.
+- A call on which etcd times out once, but not on a retry. The same applies to Campaign and Lock on
+  either server: their deadline is 0.4 s, so a stalled machine may let only one server put its key.
 """
 
 MEMBERS = """
 ## Members
-The fuzzer asks only for changes of members that are refused; `tests/integration` makes the others
-(`test_changes_of_members.py`).
 
-### A voter that is added
-- etcd: It is a voter at once. A lone server stops writing until the second one has started.
-- Here: `member list` and the answer show it as a learner. The leader makes it a voter by itself
+The fuzzer sends only membership changes that fail. `tests/integration` tests the successful ones.
+
+### Adding a voter
+- etcd: It is a voter immediately. A single server stops writing until the second has started.
+- Here: `member list` and the response show it as a learner. The leader promotes it automatically
   when it has started and caught up.
-- Why: The quorum never counts a member that is not there, and writes go on whatever is added.
+- Why: The quorum never counts a member that is not running, so adding one never blocks writes.
 
-### Several members that are added and have not started
-- etcd: Refused with `not enough started members` when they would be too many, and with `unhealthy
+### Adding several members that have not started
+- etcd: Fails with `not enough started members` if there would be too many, and with `unhealthy
   cluster` while a member is down.
-- Here: Up to 32 may wait. Refused with `unhealthy cluster` only when no majority can be reached.
-- Why: They do not count yet. A replacement can be added while the member that it is for is down.
+- Here: Up to 32 may be pending. It fails with `unhealthy cluster` only without a quorum.
+- Why: They do not count yet. A replacement can be added while the member that it replaces is down.
 
 ### --max-learners
 - etcd: Limits all learners.
-- Here: Limits those of `member add --learner`, which stay learners until `member promote`.
-- Why: The others become voters by themselves; a server that joins does not wait for another.
+- Here: Limits only those of `member add --learner`, which stay learners until `member promote`.
+- Why: The others are promoted automatically, and a joining server should not wait for another.
 
-### A learner that is promoted
-- etcd: It needs 90 % of the leader's log.
-- Here: Within an election timeout it has to reach the end that the log has when the call comes.
-- Why: The last tenth of a long log may take minutes, and writes could have to wait for it.
+### Promoting a learner
+- etcd: The learner needs 90 % of the leader's log.
+- Here: Within an election timeout, it must reach the end that the log had at the time of the call.
+- Why: The last tenth of a long log may take minutes, and writes might have to wait for it.
 
-### A voter that is removed
-- etcd: Counts which of the others have started.
-- Here: Counts which of them can be reached too, and refuses with `unhealthy cluster`.
-- Why: With one of three down, the removal of another would end the cluster.
+### Removing a voter
+- etcd: Counts the other members that have started.
+- Here: Also counts those that are reachable, and fails with `unhealthy cluster` without a quorum.
+- Why: With one of three members down, removing another would lose the quorum.
 
-### A server that joins with a token and never comes
-- etcd: There are no tokens; whom an operator added stays until an operator removes it.
-- Here: The same for `member add`. A server that was let in by its token is removed when it has not
-  served and gives no sign of life for 5 minutes.
-- Why: Nobody else knows of it. It keeps no other server waiting meanwhile.
+### A server that joins with a token and never starts
+- etcd: There are no tokens. A member that an operator added stays until an operator removes it.
+- Here: The same applies to `member add`. A server that joined with the token is removed if it has
+  never served and has been unreachable for 5 minutes.
+- Why: No operator knows about it. It does not block other servers in the meantime.
 
-### Cluster ids
-- etcd: Made of the first members' peer URLs and of `--initial-cluster-token`. A cluster that is
-  founded once more on the same machines has the old one's id.
+### Cluster IDs
+- etcd: Derived from the first members' peer URLs and `--initial-cluster-token`. A cluster that is
+  bootstrapped again on the same machines has the same ID.
 - Here: Random for each new cluster.
-- Why: No two clusters share one, so no server takes another cluster for its own.
+- Why: IDs are unique, so a server never mistakes another cluster for its own.
 """
 
 ETCDCTL = """
@@ -86,8 +86,8 @@ ETCDCTL = """
 `tests/conformance/test_etcdctl_matrix.py` runs every command of etcdctl 3.5.1 and 3.7.3 with every
 option it has here and on the etcd of its version, in the forms `simple`, `json`, `fields` and
 `table`, and requires equal output and exit codes. Ids, times and addresses are left out, and of
-`endpoint status` the version, sizes, Raft term and indexes. `member update` is not asked of a
-learner: 3.5.1 forgets then that it is one.
+`endpoint status` the version, sizes, Raft term and indexes. `member update` is not run on a
+learner, because 3.5.1 then turns it into a voter.
 Not compared:
 """
 
@@ -99,13 +99,11 @@ def page() -> str:
         lines += _entry(one)
     lines.append(NOT_EQUAL.rstrip())
     for call, fields in sorted(SHOWN_ONLY.items()):
-        lines.append(
-            f"- {call}: {_listed(fields)} are facts of one server; only the type compares."
-        )
+        lines.append(f"- {call}: {_listed(fields)} are server-specific; only the type is compared.")
     for call, fields in sorted(SINCE_3_6.items()):
         lines.append(f"- {call}: {_listed(fields)} came with 3.6: compared with 3.7.3 only.")
     for call, why in sorted(NOT_COMPARED.items()):
-        lines.append(f"- {call} is not asked: {why}.")
+        lines.append(f"- {call} is not compared: {why}.")
     lines += [MEMBERS.rstrip(), ETCDCTL.rstrip()]
     lines += [f"- `{command}` {why}." for command, why in NOT_COMPARED_COMMANDS.items()]
     return "\n".join(lines) + "\n"

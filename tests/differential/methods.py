@@ -15,7 +15,7 @@ FILES = (rpc_pb2, lock_pb2, election_pb2)
 STREAMS = {"Watch", "LeaseKeepAlive", "RangeStream"}
 NOT_COMPARED = {
     "Snapshot": "the file's format is SQLite's, not bbolt's; its shape has tests of its own",
-    "Observe": "what comes on the stream depends on when it is opened",
+    "Observe": "the stream's content depends on when it is opened",
 }
 
 

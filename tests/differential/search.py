@@ -34,7 +34,7 @@ class Finding:
         lines += [f"  {step}" for step in self.steps]
         lines += [str(self.difference)]
         if not self.repeats:
-            lines += ["  (not seen again when the same was asked once more)"]
+            lines += ["  (not reproduced on a retry)"]
         return "\n".join(lines)
 
 
