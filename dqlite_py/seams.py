@@ -63,8 +63,7 @@ class Worker(Protocol):
         """
 
     def run_short(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Like ``run``, for a job that takes well under a millisecond and rarely waits for the
-        disk.
+        """Like ``run``, for a job of well under a millisecond that rarely waits for the disk.
 
         If all earlier jobs have finished and their futures are done, the job may run inline,
         because a thread switch would take longer than the job. The returned future is then already
@@ -218,6 +217,4 @@ class Network(Protocol):
     async def listen(
         self, addresses: Sequence[str], accept: Callable[[Stream], Awaitable[None]]
     ) -> Callable[[], None]:
-        """Run ``accept(stream)`` for each inbound connection; return a function that stops
-        listening.
-        """
+        """Run ``accept(stream)`` for each inbound connection; return a function to stop."""

@@ -10,20 +10,20 @@ from typing import Final
 from dqlite_py.http.owner import TaskOwner
 from dqlite_py.loop.throttle import THROTTLE
 
-# libuv accepts one connection per iteration. On a busy loop, new clients would then wait behind a
-# full accept queue.
+# libuv accepts only one connection per event loop iteration. On a busy loop, new clients would then
+# wait behind a full accept queue.
 BATCH: Final = 32
-COST_S: Final = 0.0001  # of one connection, from its acceptance to its end
-# A flood cannot be told from other clients before it is accepted. So even while it is throttled,
-# a full accept queue is worked off in about a second.
+COST_S: Final = 0.0001  # the CPU time of one connection, from accept to close
+# A flood cannot be distinguished from other clients before it is accepted. The pause is therefore
+# short enough to empty a full accept queue in about a second.
 MAX_PAUSE_S: Final = 0.03
 RETRY_S: Final = 0.1  # after an error, such as a lack of file descriptors
 
 
 class Acceptor:
-    """Gives each connection of ``listener`` a protocol from ``factory``, until it is closed.
+    """Accepts connections on ``listener`` in batches, and gives each a protocol from ``factory``.
 
-    ``count`` gets the name "accept_failed" whenever accepting fails and is retried later.
+    ``count`` is called with "accept_failed" whenever accepting fails; it is retried later.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class Acceptor:
         self._owner = owner
         self._count = count
         self._loop = asyncio.get_running_loop()
-        self._left = BATCH  # of the current batch, which may span several iterations
+        self._left = BATCH  # a batch may span several iterations
         self._batch_began_s = self._loop.time()
         self._pause: asyncio.TimerHandle | None = None
         listener.setblocking(False)
@@ -80,5 +80,5 @@ class Acceptor:
     async def _serve(self, connection: socket.socket) -> None:
         try:
             await self._loop.connect_accepted_socket(self._factory, connection)
-        except OSError:  # the client has gone already
+        except OSError:  # the client has already disconnected
             connection.close()

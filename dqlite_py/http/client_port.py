@@ -150,9 +150,7 @@ class ClientPort:
         await self.connections.emptied()
 
     async def _listen(self, bind: Bind) -> list[asyncio.Server | Acceptor]:
-        """Accept plain TCP even for TLS, so that connection limits apply before a handshake costs
-        CPU.
-        """
+        """Accept plain TCP even for TLS, so that limits apply before a handshake costs CPU."""
 
         def arriving() -> Arriving | Handshake:
             return Arriving(self) if bind.tls is None else Handshake(self, bind.tls)
@@ -200,8 +198,7 @@ def _unlink(path: str, inode: int) -> None:
 
 
 def keep_alive(server: asyncio.Server | Acceptor) -> None:
-    """Enable TCP keepalive on listening sockets, so that connections of vanished clients are
-    closed.
+    """Enable TCP keepalive on listening sockets, to close the connections of vanished clients.
 
     HTTP/1.1 has no pings, so a client that vanishes during a quiet watch would otherwise keep its
     connection forever. On Linux, accepted sockets inherit the options. Unix sockets do not need
@@ -305,9 +302,7 @@ class Handshake(asyncio.Protocol):
             self._accepted = None
 
     def _over(self, _task: asyncio.Task[None]) -> None:
-        """Close and unregister the socket if the handshake failed or was cancelled before it
-        started.
-        """
+        """Close and unregister the socket if the handshake failed or never started."""
         if self._accepted is not None:
             self._accepted.close()
             self._port.connections.remove(self)

@@ -269,8 +269,7 @@ class Connections:
     def holds(
         self, connection: ServedConnection, unsent_bytes: int, client: Client, untaken_bytes: int
     ) -> None:
-        """Record how many response bytes of a connection wait for flow control, and enforce the
-        limits.
+        """Record a connection's unsent response bytes, and enforce the limits on them.
 
         ``unary_backlog_bytes`` is the part that belongs to unary responses. A client that never
         opens its window forces the server to hold every response, so its reads may be paused; see
@@ -285,9 +284,7 @@ class Connections:
         self.note_untaken(client, untaken_bytes)
 
     def note_untaken(self, client: Client, size_bytes: int) -> None:
-        """Record the size of a client's queued unary responses, which may pause or resume its
-        reads.
-        """
+        """Record the size of a client's queued unary responses, and pause or resume its reads."""
         (self.untaken if client.tenant is None else self._tenants_untaken).note(client, size_bytes)
 
     @property
@@ -330,7 +327,7 @@ class Connections:
         self._count(code.name.lower())
 
     def cut(self, reason: str) -> None:
-        """Count a request that the server dropped, for example because its body arrived too slowly."""
+        """Count a request that the server dropped, such as one whose body arrived too slowly."""
         self._count(reason)
 
     def all(self) -> list[ServedConnection]:

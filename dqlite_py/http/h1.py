@@ -151,9 +151,7 @@ class Http1Protocol(asyncio.Protocol):
         return _BULK_READ_COST_S
 
     def eof_received(self) -> bool:
-        """Give the current response time to finish, because many clients half-close after their
-        request.
-        """
+        """Give the current response time to finish, because many clients half-close early."""
         self._wire.ended()
         loop = asyncio.get_running_loop()
         self._giving_up = loop.call_later(self._limits.half_closed_s, self.close)
@@ -252,7 +250,7 @@ class Http1Protocol(asyncio.Protocol):
             await turns.admit(self.asker.tenant, _REQUEST_COST_S)
 
     async def _whole(self) -> WholeExchange | None:
-        """Return the exchange for the next request if it can be parsed without h11, otherwise None."""
+        """Return the next request's exchange if it can be parsed without h11, otherwise None."""
         wire, limits, client = self._wire, self._limits, self._client
         peer = self._secure, self._certificate_name, client
         found = parsed(wire.waiting, limits.header_bytes, *peer)
@@ -588,9 +586,7 @@ class Wire:
             self._watch_closing(self._transport.get_write_buffer_size())
 
     def abort(self) -> None:
-        """Close the connection and discard unsent output, so a truncated response does not look
-        complete.
-        """
+        """Close the connection and discard unsent output, so that truncation is visible."""
         self._transport.abort()
 
     def _watch_closing(self, unsent_bytes: int) -> None:
@@ -643,9 +639,7 @@ class Body:
         raise StopAsyncIteration
 
     async def skip(self) -> bool:
-        """Read and discard the rest of the body; return False if it is too large, too slow or
-        invalid.
-        """
+        """Discard the rest of the body; return False if it is too large, slow or invalid."""
         skipped_bytes = 0
         try:
             async with asyncio.timeout(self._limits.body_s):

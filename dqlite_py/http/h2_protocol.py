@@ -152,9 +152,7 @@ class H2Protocol(asyncio.Protocol):
         turns.charge(perf_counter() - began_s)
 
     def _take_tenant_turn(self, tenant: str) -> float:
-        """Process one slice of a tenant's input and queue the rest; return the seconds that it
-        took.
-        """
+        """Process one slice of a tenant's input and queue the rest; return its duration."""
         began_s, turns = perf_counter(), self._tenant_turns
         self._turn_bytes = TENANT_BYTES if turns.is_contended(self.loop.time()) else TURN_BYTES
         turns.backlogged.discard(self)
@@ -221,9 +219,7 @@ class H2Protocol(asyncio.Protocol):
         return False
 
     def pause_writing(self) -> None:
-        """Keep response data queued while the transport's buffer is full, and start the stall
-        timeout.
-        """
+        """Hold back response data while the transport is full, and start the stall timeout."""
         self._sender.room = False
         self._stalled_since_s = self.loop.time()
         if self._transport is not None:
@@ -264,9 +260,7 @@ class H2Protocol(asyncio.Protocol):
         return None if self.connection.streams else self._heard_s
 
     def leave(self) -> None:
-        """Start a graceful shutdown: finish the open streams and accept no more (RFC 9113 section
-        6.8).
-        """
+        """Start a graceful shutdown: finish open streams, accept no more (RFC 9113, 6.8)."""
         if self._leaving or self.connection.dead:
             return
         self._leaving = True
@@ -324,7 +318,7 @@ class H2Protocol(asyncio.Protocol):
             transport.abort()  # the peer would not read a GOAWAY either
 
     def _tick_closing(self, transport: asyncio.Transport, now_s: float) -> None:
-        """Abort a closing transport that stays open because the peer does not read the last output."""
+        """Abort a closing transport that stays open because the peer does not read its output."""
         if self._closing_since_s is None:
             self._closing_since_s = now_s
         elif now_s - self._closing_since_s > self._setting.times.stalled_s:

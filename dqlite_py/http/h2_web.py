@@ -193,9 +193,7 @@ class H2WebCall:
         self._end()
 
     async def _read_rest(self) -> None:
-        """Let the client finish a short body that the handler ignored: curl fails if the stream is
-        reset.
-        """
+        """Read a short body that the handler ignored, because curl fails on a reset stream."""
         if self._client_done and not self._chunks:
             return
         left_bytes = REST_BYTES

@@ -58,7 +58,7 @@ class ByTenant(Generic[C]):
             del self._amounts[tenant], self._sums[tenant]
 
     def largest(self) -> dict[C, int]:
-        """Return the usage by connection of the tenant with the largest sum; empty without tenants."""
+        """Return the per-connection usage of the tenant that uses most; empty without tenants."""
         if not self._sums:
             return {}
         return self._amounts[max(self._sums, key=self._sums.__getitem__)]

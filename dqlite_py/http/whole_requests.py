@@ -65,7 +65,7 @@ def parsed(
 
 
 def _read(head: bytes) -> tuple[str, str, str, Mapping[str, str], int] | None:
-    """Return the method, path, query, headers and body length, or None if h11 must parse the head."""
+    """Return the method, path, query, headers and body length, or None if h11 must parse them."""
     found = _HEAD.fullmatch(head)
     if found is None:
         return None
@@ -158,7 +158,7 @@ def _date(now_s: int) -> str:
 
 @lru_cache(maxsize=64)
 def _begun(status: int, headers: tuple[tuple[str, str], ...]) -> str:
-    """Return the status line and headers of a response. Cached, because most responses share them."""
+    """Return the status line and headers of a response. Cached, because they often repeat."""
     try:
         phrase = HTTPStatus(status).phrase
     except ValueError:

@@ -88,9 +88,7 @@ class Answer(Generic[T]):
 
     @property
     def goes_on(self) -> bool:
-        """Whether the promise failed with an error named in ``retry_on``, and must be awaited to
-        retry.
-        """
+        """Whether the promise failed with a ``retry_on`` error, and must be awaited to retry."""
         return isinstance(self.error, self._again_after)
 
     def done(self) -> bool:
@@ -107,9 +105,7 @@ class Answer(Generic[T]):
         return self.error
 
     def result(self) -> T:
-        """Return the result after all ``then`` steps, or raise the error of the promise or of a
-        step.
-        """
+        """Return the result after all ``then`` steps, or raise the promise's or a step's error."""
         assert self._done
         if self.error is not None:
             raise self.error
@@ -153,7 +149,7 @@ class Answer(Generic[T]):
             callback(self)
 
     def end(self, error: Exception | None) -> None:
-        """Complete the promise with ``error``, or with the result None. Does nothing if it is done."""
+        """Complete the promise with ``error`` or the result None, unless it is already done."""
         if not self._done:
             self.error = error
             nothing: Any = None

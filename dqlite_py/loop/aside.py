@@ -17,9 +17,7 @@ class Aside:
     """Runs blocking functions in threads, at most ``max_concurrent`` at a time; the rest wait."""
 
     def __init__(self, at_once: int, *, for_tenants: bool = False) -> None:
-        """With ``for_tenants``, each job gets a new thread: logins and snapshots need the default
-        pool.
-        """
+        """With ``for_tenants``, jobs get new threads; logins and snapshots need the shared pool."""
         self._for_tenants = for_tenants
         self._turn = asyncio.Semaphore(at_once)
 

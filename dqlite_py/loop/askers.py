@@ -47,9 +47,7 @@ class Client:
                 self.on_tenant(tenant)
 
     def when_caught_up(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once, when the client has received enough of its responses or
-        disconnects.
-        """
+        """Call ``callback`` once, when the client's backpressure ends or it disconnects."""
         self._held_back.append(callback)
 
     def caught_up(self) -> None:

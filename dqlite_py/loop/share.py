@@ -10,36 +10,36 @@ from typing import Final
 
 from dqlite_py.loop.throttle import THROTTLE
 
-_COST_FACTOR: Final = 2  # the work that is counted here causes at least as much again
+_COST_FACTOR: Final = 2  # the counted work causes at least as much follow-up work
 
 
 class LoopShare:
-    """Defers work once ``budget_s`` is spent in one iteration. Event loop only.
+    """Defers tenants' work once it has used ``budget_s`` in one iteration. Event loop only.
 
-    Deferred work runs in later iterations, with the tenants taking turns. Everything else on the
-    loop therefore waits for the budget and one piece of work, however much is queued. While
-    tenants are throttled, a pause follows each budget.
+    Deferred work runs in later iterations, round-robin across tenants. Everything else on the loop
+    therefore waits for at most the budget plus one work item, however much is queued. While tenants
+    are throttled, a pause follows each budget.
     """
 
     def __init__(self, budget_s: float) -> None:
         self.budget_s = budget_s
         self.is_spent = False  # if so, new work must be deferred
         self._spent_s = 0.0
-        self._queues: dict[str, deque[Callable[[], float]]] = {}  # in the order of their turns
+        self._queues: dict[str, deque[Callable[[], float]]] = {}  # by tenant, in round-robin order
 
     def charge(self, cost_s: float) -> None:
-        """Count work that was done at once."""
+        """Charge the budget for work that ran immediately."""
         self._spent_s += cost_s
         if self._spent_s >= self.budget_s:
             self._close()
 
     def defer(self, tenant: str, work: Callable[[], float]) -> None:
-        """Call ``work`` in a later iteration; it returns the seconds that it took."""
+        """Call ``work`` in a later iteration. It must return the seconds that it took."""
         self._queues.setdefault(tenant, deque()).append(work)
         self._close()
 
     async def admit(self, tenant: str, cost_s: float) -> None:
-        """Return when the caller may do work that takes about ``cost_s``."""
+        """Wait until the budget allows the caller to do work that takes about ``cost_s``."""
         if self.is_spent:
             await self.next_iteration(tenant, cost_s)
         else:
@@ -71,7 +71,7 @@ class LoopShare:
                     queues[tenant] = queue
                 cost_s = work()
                 self._spent_s += cost_s
-        finally:  # an error in one piece of work must not strand the rest
+        finally:  # an error in one work item must not strand the rest
             self.is_spent = False
             if queues or self._spent_s >= self.budget_s:
                 self._close()

@@ -1,10 +1,10 @@
-"""Slows tenants down while the event loop is too late for the requests that have priority.
+"""Slows tenants down while event loop lag delays the requests that have priority.
 
-Fair turns bound what tenants do in one iteration of the loop, but not how much CPU time they take
-from it. On a machine without an idle CPU, each runnable thread delays the loop. So each kind of
-tenant work pauses after it has run, in proportion to its cost, and the loop's own lateness sets
-the proportion. Thread priorities cannot do this: a thread of low priority that is preempted while
-it holds the GIL stops the loop too.
+Fair scheduling limits what tenants do in one event loop iteration, but not how much CPU time their
+threads take from the loop. On a machine without an idle CPU, each runnable thread delays the loop.
+So each kind of tenant work pauses after it has run, in proportion to its cost, and the measured lag
+of the loop sets the proportion. Thread priorities cannot do this: a low-priority thread that is
+preempted while it holds the GIL stops the loop too.
 """
 
 from __future__ import annotations
@@ -18,15 +18,16 @@ from typing import Final
 
 SAMPLE_S: Final = 0.01
 SAMPLES_PER_WINDOW: Final = 10
-LATE_S: Final = 0.004  # a sample that comes so much later than planned
-LATE_SAMPLES: Final = 2  # in a window; one alone is often the server's own work, such as a list
+LATE_S: Final = 0.004  # a timer that fires this much after its deadline is late
+# Per window; a single one is often the server's own work, such as a large range read.
+LATE_SAMPLES: Final = 2
 RECOVERY_FACTOR: Final = 1.15
 MAX_PAUSE_S: Final = 0.5
-ACTIVE_FOR_S: Final = 2.0  # after the last work of a tenant, or the last request with priority
+ACTIVE_FOR_S: Final = 2.0  # after the last work of a tenant, or the last priority request
 
 
 class Throttle:
-    """The share of time for which each kind of tenant work may run; 1 means no pauses."""
+    """Regulates the ``share`` of time in which tenants' work may run; 1 means no pauses."""
 
     def __init__(self) -> None:
         self.share = 1.0
@@ -34,7 +35,7 @@ class Throttle:
         self._wake: Callable[[], object] | None = None  # set while ``regulate`` is idle
 
     def note_work(self) -> bool:
-        """(any thread) Report that a tenant is active, and return whether it has to pause."""
+        """Record that a tenant is active, and return whether it has to pause. Thread-safe."""
         self._was_used = True
         if (wake := self._wake) is not None:
             self._wake = None
@@ -42,21 +43,23 @@ class Throttle:
         return self.share < 1.0
 
     def pause_s(self, cost_s: float) -> float:
-        """(any thread) Return the pause that is due after work that took ``cost_s`` of CPU time."""
+        """Return the pause that is due after work that took ``cost_s`` of CPU time. Thread-safe."""
         return min(cost_s * (1.0 / self.share - 1.0), MAX_PAUSE_S)
 
     def adjust(self, late_samples: int, min_share: float) -> None:
-        """Halve the share after a late window, and raise it slowly after a punctual one."""
+        """Halve the share after a window with loop lag, and raise it slowly after one without."""
         if late_samples >= LATE_SAMPLES:
             self.share = max(self.share / 2, min_share)
         elif not late_samples:
             self.share = min(self.share * RECOVERY_FACTOR, 1.0)
 
     async def regulate(self, min_share: float, priority_work: Callable[[], object]) -> None:
-        """Adjust the share until cancelled. It sets no timer while tenants are idle.
+        """Measure event loop lag and adjust the share until cancelled.
 
-        ``priority_work`` returns a value that changes with each request that has priority.
-        Without such requests, tenants are never slowed down.
+        Sleeps while tenants are idle.
+
+        ``priority_work`` returns a value that changes with each request that has priority. Without
+        such requests, tenants are never slowed down.
         """
         loop, active = asyncio.get_running_loop(), asyncio.Event()
         try:
@@ -98,4 +101,4 @@ async def _late_samples() -> int:
 
 
 THROTTLE: Final = Throttle()
-"""One for the process, like the GIL. Only a server that has its process to itself regulates it."""
+"""Global to the process, like the GIL. Only a standalone server regulates it."""

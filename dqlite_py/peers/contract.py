@@ -1,4 +1,4 @@
-"""What the peer transport asks of its owner: who it is, its limits, and whom it tells."""
+"""The peer transport's interface: identity, protocol versions, limits, counters and handler."""
 
 from __future__ import annotations
 
@@ -13,22 +13,23 @@ from dqlite_py.raft.messages import Message
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Stream
 
-ROUND_TRIP_BOUNDS_S = tuple(0.0001 * 2**power for power in range(16))  # etcd's
+ROUND_TRIP_BOUNDS_S = tuple(0.0001 * 2**power for power in range(16))  # the same as etcd's
 ROUND_TRIPS_KEPT = 10
 
 CallAnswer = bytes | asyncio.Future[bytes] | Coroutine[Any, Any, bytes]
-"""What ``on_call`` may return: the cheaper forms, bytes or a Future, cost no task."""
+"""The result of ``on_call``. Unlike a coroutine, bytes and a Future need no task."""
 
 Visits = Callable[[Stream, bytes], Coroutine[Any, Any, None]]
-"""Serves a server that is no member (yet): its stream and its first frame, as it was read.
+"""Serves a probe from a server that is not a member yet, given its stream and its first frame.
 
-Nothing has been proven by then. It bounds its own time; the stream is closed when it returns.
+The other side is not authenticated. The handler must limit its own running time, and the stream is
+closed when it returns.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """A range of versions of the peer protocol, both ends spoken."""
+    """An inclusive range of versions of the peer protocol."""
 
     lowest: int
     highest: int
@@ -41,7 +42,7 @@ SPOKEN = Versions(2, 7)
 class FeatureVersion:
     """The first version of the peer protocol that has each feature."""
 
-    INTRODUCTIONS: Final = 3  # both sides of a handshake send an ``Introduction``
+    INTRODUCTIONS: Final = 3  # both sides of a handshake send their ``PeerInfo``
     TRANSACTION_PARTS: Final = 4  # other entries may lie between the parts of a transaction
     CHANGE_LOG: Final = 4  # as leader, the member records row changes for change feeds
     PAGE_DELTAS: Final = 5  # log entries may hold deltas instead of whole pages
@@ -52,37 +53,39 @@ class FeatureVersion:
 
 
 CANCEL_METHOD = "call.cancel"
-"""Cancels the bulk call whose id is the payload. It has call id 0, so its caller ignores the
-failure with which an older version responds."""
+"""The call that cancels the bulk call whose id is the payload.
+
+It is sent with call id 0, so the caller ignores the failure with which an older version responds.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerIdentity:
-    """Who this member is: what it says of itself in every handshake."""
+    """The identity that this member presents in every handshake."""
 
     cluster_id: int
     member_id: int
-    product: str = ""  # the version of this program
-    peer_urls: tuple[str, ...] = ()  # where it wants to be reached, whatever the member list says
+    product: str = ""  # of dqlite-py
+    peer_urls: tuple[str, ...] = ()  # its advertised URLs, even if the member list differs
     versions: Versions = SPOKEN
-    sqlite: str = ""  # the version of SQLite that this program runs on
+    sqlite: str = ""
     former_clusters: frozenset[int] = frozenset()
-    """Of which this cluster was made by a reset: their members hear that they are removed."""
+    """The clusters from which a reset created this one. Their members get removal notices."""
 
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """What a proven member said of itself. One that speaks version 2 says nothing."""
+    """The details that an authenticated peer sent in its handshake. Version 2 sends none."""
 
-    version: int  # of the peer protocol: the highest that both sides speak
+    version: int  # the highest that both sides support
     product: str = ""
     peer_urls: tuple[str, ...] = ()
-    sqlite: str = ""  # empty from versions that do not say it
+    sqlite: str = ""  # empty if the peer's release does not send it
 
 
 @dataclass(frozen=True, slots=True)
 class TransportLimits:
-    """Bounds of the peer transport, per process or per peer as the names say."""
+    """The size limits, timeouts and backoff of the peer transport."""
 
     frame_bytes: int = 64 << 20
     handshake_frame_bytes: int = 4 << 10
@@ -90,18 +93,19 @@ class TransportLimits:
     unauthenticated_connections: int = 64
     inbound_members: int = 64
     connect_timeout_s: float = 5.0
-    send_queue_bytes: int = 128 << 20  # per peer; must exceed frame_bytes
+    send_queue_bytes: int = 128 << 20  # per peer; must exceed max_frame_bytes
     send_queue_messages: int = 16_384  # per peer, waiting for the next write
     calls_in_flight: int = 4_096  # per peer and direction
-    # Calls that may be large and that clients retry. They are refused while so much is unsent to
-    # the peer, because heartbeats and etcd's writes would wait behind them.
+    # Calls that may be large and that clients retry. They are rejected while more than
+    # ``bulk_backlog_bytes`` are unsent to the peer, because heartbeats and etcd's writes would wait
+    # behind them.
     bulk_methods: tuple[str, ...] = ("sql.execute", "sql.read")  # prefixes
     bulk_backlog_bytes: int = 4 << 20
     call_timer_s: float = 0.05  # calls time out up to this much late
     backoff_first_s: float = 0.02
     backoff_longest_s: float = 0.5
     ping_interval_s: float = 1.0
-    idle_timeout_s: float = 5.0  # nothing heard for this long: the connection is dead
+    idle_timeout_s: float = 5.0  # a connection without input for this long is closed
 
     def __post_init__(self) -> None:
         assert self.send_queue_bytes > self.frame_bytes > self.handshake_frame_bytes
@@ -110,21 +114,21 @@ class TransportLimits:
 
 @dataclass(slots=True)
 class PeerCounters:
-    """Totals of one peer since start, over all its connections; read them, never write them."""
+    """Traffic counters of one peer across all its connections. Only the transport writes them."""
 
     bytes_sent: int = 0
     bytes_received: int = 0
     send_failures: int = 0  # messages that were dropped
     receive_failures: int = 0  # inbound connections that ended with an error
-    disconnects: int = 0  # outbound connections that stood and ended
+    disconnects: int = 0  # established outbound connections that ended
     round_trip_s: Histogram = field(default_factory=lambda: Histogram(ROUND_TRIP_BOUNDS_S))
     last_round_trips_s: deque[float] = field(default_factory=lambda: deque(maxlen=ROUND_TRIPS_KEPT))
 
     @property
     def least_round_trip_s(self) -> float:
-        """The shortest of the last ten; 0 until there are ten.
+        """The minimum of the last ten round-trip times; 0 until there are ten.
 
-        The others waited: for a processor, a lost packet, or what was sent before them.
+        The larger samples include waits for the CPU, for a retransmission, or behind queued data.
         """
         last = self.last_round_trips_s
         return min(last) if len(last) == ROUND_TRIPS_KEPT else 0.0
@@ -132,12 +136,12 @@ class PeerCounters:
 
 @dataclass(slots=True)
 class TransportCounters:
-    """Totals since start; read them, never write them."""
+    """The peer transport's counters since the process started. Only the transport writes them."""
 
     peers: defaultdict[int, PeerCounters] = field(default_factory=lambda: defaultdict(PeerCounters))
 
     handshakes_rejected: int = 0
-    connections_silent: int = 0  # closed before their first byte, as checks of a port are
+    connections_silent: int = 0  # closed before their first byte, like a port check
     connections_refused: int = 0  # over the limit of unauthenticated connections
     connections_replaced: int = 0
     frames_malformed: int = 0
@@ -149,44 +153,50 @@ class TransportCounters:
 
 
 class PeerHandler(Protocol):
-    """Told by the transport, on the event loop. Only ``on_call`` may take time."""
+    """Receives the peer transport's events on the event loop. Only ``on_call`` may be async."""
 
     def on_message(self, message: Message) -> None:
-        """A Raft message arrived. Ordering: as sent, per sender and connection.
+        """Process a Raft message. Messages arrive in the order sent, per sender and connection.
 
-        ``message.to`` is this member and ``message.from_`` the authenticated sender, except in a
-        TRANSFER_LEADER, which names the transferee there. Local kinds never arrive.
+        ``message.to`` is this member. ``message.from_`` is the authenticated sender, except in
+        TRANSFER_LEADER, where it names the transferee. Process-local message kinds never arrive.
         """
 
     def on_pause(self) -> None:
-        """All that has arrived on a connection has been handed over: act on it now."""
+        """Called after all frames of one read have been delivered, to process them as a batch."""
 
     def on_call(self, from_id: int, method: str, payload: bytes) -> CallAnswer:
-        """Serve a call; ``async def`` fits. A DqliteError raised is raised at the caller.
+        """Serve an RPC from a peer; this may be an ``async def``.
 
-        Any other exception, and any Fatal, goes to ``on_error``; the caller gets PeerFailed.
+        A DqliteError is raised at the caller.
+
+        Any other exception, and any Fatal, goes to ``on_error``, and the caller gets PeerFailed.
         """
 
     def on_unreachable(self, member_id: int) -> None:
-        """Messages to this member were dropped, or its connection is gone."""
+        """Called when messages to a member were dropped, or its connection was lost."""
 
     def on_connected(self, member_id: int) -> None:
-        """The outbound connection to this member stands."""
+        """Called when the outbound connection to a member is established."""
 
     def on_disconnected(self, member_id: int, reason: str) -> None:
-        """The outbound connection is gone, or could not be made.
+        """Called when the outbound connection to a member is lost, or cannot be established.
 
-        The reason names the address; each is told once until the connection stands.
+        ``reason`` names the address. Each distinct reason is reported once until the next
+        successful connection.
         """
 
     def is_removed(self, member_id: int) -> bool:
-        """Tell whether this id was a member's that has been removed for good: it will be told."""
+        """Return whether this member id was removed from the cluster.
+
+        The handshake then notifies it.
+        """
 
     def on_told_removed(self, member_id: int) -> None:
-        """A proven member says that this one has been removed from the cluster for good."""
+        """Called when the peer ``member_id`` reports that this member has been removed."""
 
     def on_rejected(self, address: str, reason: str) -> None:
-        """An inbound connection was turned away, though it had said something."""
+        """Called when an inbound connection is rejected after it has sent data."""
 
     def on_error(self, error: BaseException) -> None:
-        """A handler failed in a way it should not; decide whether the process must stop."""
+        """Called when a handler method fails unexpectedly. Decide whether the process must stop."""

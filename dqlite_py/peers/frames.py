@@ -1,10 +1,10 @@
-"""What travels between members: frames, and Raft messages, calls and errors inside them.
+"""The wire format between members: frames that carry Raft messages, RPCs and errors.
 
-A frame is a length, then one msgpack array whose first element says what it is. Entries travel as
-one flat array (term, index, kind, data, term, ...) because an array per entry costs as much again
-to build. ``responses`` of a message name work inside one process and never travel.
+A frame is a length followed by one msgpack array, whose first element is the frame kind. Entries
+are encoded as one flat array (term, index, kind, data, term, ...), because an array per entry would
+double the encoding cost. A message's ``responses`` are process-local and are never sent.
 
-``SendQueue`` holds frames on their way out: bounded, one write for all of a turn of the loop.
+``SendQueue`` is the bounded queue of outgoing frames, with one write per event loop iteration.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from dqlite_py.raft.messages import (
 from dqlite_py.seams import Stream
 
 HEADER_BYTES = 4
-"""Big-endian unsigned length of the body that follows."""
+"""The size of the big-endian unsigned length that precedes each frame body."""
 
 
 _MESSAGE_FIELDS = 14
@@ -49,7 +49,7 @@ _pack: Callable[[Any], bytes] = _packer.pack
 
 
 class FrameKind(IntEnum):
-    """First element of every body after the handshake. Numbers are never reused."""
+    """The first element of every frame after the handshake. Numbers are never reused."""
 
     MESSAGE = 0  # [0, Raft message fields ...]
     CALL = 1  # [1, call id, method, payload]
@@ -60,11 +60,11 @@ class FrameKind(IntEnum):
 
 
 class FrameError(ConnectionError):
-    """The other side sent bytes that are no valid frame; the connection cannot go on."""
+    """The other side sent an invalid frame, so the connection must be closed."""
 
 
 def encode_frame(content: list[Any]) -> bytes:
-    """Return header and body of one frame."""
+    """Return a frame: ``content`` as msgpack, preceded by its length."""
     body = _pack(content)
     return _length.pack(len(body)) + body
 
@@ -81,15 +81,15 @@ def decode_body(body: bytes) -> list[Any]:
 
 
 class FrameCutter:
-    """Cuts bytes, as they arrive, into the bodies of frames."""
+    """Splits a byte stream into frame bodies as the bytes arrive."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
-        self._held = bytearray()  # of a frame that is not whole
-        self._wanted = HEADER_BYTES  # so many must be held before there is anything to do
+        self._held = bytearray()  # an incomplete frame
+        self._wanted = HEADER_BYTES  # buffer size at which parsing can continue
 
     def cut(self, data: bytes, take: Callable[[bytes], None]) -> None:
-        """Give ``take`` the bodies that ``data`` completes; raise FrameError for one too long."""
+        """Pass each body that ``data`` completes to ``on_frame``; FrameError if one is too long."""
         if self._held:
             self._held += data
             if len(self._held) < self._wanted:
@@ -112,7 +112,7 @@ class FrameCutter:
 
 
 def _too_long(length: int, limit_bytes: int) -> FrameError:
-    """Return what to raise; who speaks another protocol has most likely taken the wrong port."""
+    """Return the error for an oversized frame, often caused by HTTP or TLS on the wrong port."""
     begun = _length.pack(length)
     if begun in _REQUESTS:
         return FrameError(f"HTTP came, but {_FOR_MEMBERS}")
@@ -124,10 +124,10 @@ def _too_long(length: int, limit_bytes: int) -> FrameError:
 
 
 async def read_body(stream: Stream, limit_bytes: int, begun: bytes = b"") -> bytes:
-    """Return the next frame's body; ``begun`` is what has been read of its header.
+    """Read the next frame and return its body. ``prefix`` is the part of its length already read.
 
-    Raises FrameError for a longer one than ``limit_bytes``, before reading it, and
-    ConnectionError when the stream ends.
+    Raises FrameError, without reading the body, if it exceeds ``limit_bytes``. Raises
+    ConnectionError if the stream ends.
     """
     (length,) = _length.unpack(begun + await stream.read_exactly(HEADER_BYTES - len(begun)))
     if length > limit_bytes:
@@ -137,7 +137,7 @@ async def read_body(stream: Stream, limit_bytes: int, begun: bytes = b"") -> byt
 
 # --- Raft messages and errors -----------------------------------------------------------------
 def encode_message(message: Message) -> bytes:
-    """Return the frame of one Raft message."""
+    """Return the encoded frame for one Raft message."""
     entries: list[Any] = []
     for entry in message.entries:
         entries += (entry.term, entry.index, entry.kind, entry.data)
@@ -166,7 +166,7 @@ def encode_message(message: Message) -> bytes:
 
 
 def decode_message(content: list[Any]) -> Message:
-    """Rebuild a Raft message from a MESSAGE frame's array; raise FrameError if it is none."""
+    """Return the Raft message in a MESSAGE frame's array; raise FrameError if it is malformed."""
     if len(content) != _MESSAGE_FIELDS:
         raise FrameError(f"a Raft message of {len(content)} fields")
     (
@@ -208,19 +208,18 @@ def decode_message(content: list[Any]) -> Message:
 
 
 def encode_failure(call_id: int, error: DqliteError) -> bytes:
-    """Return the frame that raises ``error`` at the caller."""
+    """Return the FAILURE frame that makes a call raise ``error`` at its caller."""
     try:
         return encode_frame([FrameKind.FAILURE.value, call_id, to_wire(error)])
     except (TypeError, OverflowError):
-        # an error carrying an object that msgpack does not know still has a name
+        # If msgpack cannot encode a field of the error, send at least the error's name.
         return encode_failure(call_id, PeerFailed(detail=type(error).__name__))
 
 
 def decode_error(data: object) -> DqliteError:
-    """Rebuild an error sent by another member.
+    """Return the error that another member sent; raise FrameError if it is malformed.
 
-    Another member's fatal error is not this one's: it becomes PeerFailed. Raises FrameError for
-    anything that is no error.
+    A fatal error becomes PeerFailed, because it must not stop this member.
     """
     match data:
         case [str(name), list(values)]:
@@ -270,21 +269,21 @@ def _decode_ids(ids: object) -> tuple[int, ...]:
 
 
 class Outgoing:
-    """The queues of one transport that hold frames for a stream that stands."""
+    """Flushes the send queues of all connections of a transport together."""
 
     def __init__(self) -> None:
         self.waiting: list[SendQueue] = []
         self._scheduled = False
 
     def flush(self) -> None:
-        """Write what is held now: whoever has queued all that belongs together need not wait."""
+        """Write all queued frames now, instead of in the next event loop iteration."""
         if self.waiting:
             waiting, self.waiting = self.waiting, []
             for queue in waiting:
                 queue.flush()
 
     def flush_soon(self) -> None:
-        """Write what is held in the next turn of the loop."""
+        """Schedule a flush for the next event loop iteration."""
         if not self._scheduled:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._turn)
@@ -295,10 +294,10 @@ class Outgoing:
 
 
 class SendQueue:
-    """Frames on their way to one stream.
+    """The bounded queue of outgoing frames for one stream.
 
-    Without a stream it holds frames for the connection being made. What it holds and the stream's
-    own unsent bytes are bounded together, so a peer that stops reading costs no more than
+    Without a stream, it holds frames for the connection that is being established. The limit covers
+    both the queue and the stream's own buffer, so a peer that stops reading costs at most
     ``limits.send_queue_bytes``.
     """
 
@@ -315,11 +314,11 @@ class SendQueue:
         self._outgoing = outgoing
         self._frames: list[bytes] = []
         self._stream: Stream | None = None
-        self._is_waiting = False  # in ``outgoing``
-        self._unsent_bytes = 0  # at most: what has left is looked at when that is too much
+        self._is_waiting = False  # listed in the batcher
+        self._unsent_bytes = 0  # an upper bound, recomputed when it reaches a limit
 
     def attach(self, stream: Stream) -> None:
-        """Send through ``stream`` from now on, what is held first."""
+        """Send through ``stream`` from now on, starting with the frames already queued."""
         self._stream = stream
         if self._frames and not self._is_waiting:
             self._is_waiting = True
@@ -327,7 +326,7 @@ class SendQueue:
             self._outgoing.flush_soon()
 
     def detach(self) -> int:
-        """Forget the stream and what is held; return how many frames that were."""
+        """Drop the stream and the queued frames; return the number of dropped frames."""
         dropped = len(self._frames)
         self._stream = None
         self._frames = []
@@ -335,7 +334,7 @@ class SendQueue:
         return dropped
 
     def refuses_call(self, method: str) -> bool:
-        """Tell whether this is a bulk call, and too much is unsent for another one."""
+        """Return whether ``method`` is a bulk call and the backlog is too large for another."""
         limits = self._limits
         if self._unsent_bytes <= limits.bulk_backlog_bytes or self._stream is None:
             return False
@@ -344,10 +343,10 @@ class SendQueue:
         return is_congested and method.startswith(limits.bulk_methods)
 
     def put(self, frame: bytes, *, soon: bool = True) -> bool:
-        """Queue a frame; return False, and do nothing, when the queue is full.
+        """Queue a frame; return False, and do nothing, if the queue is full.
 
-        Ordering: frames leave in the order of ``put``. Without ``soon`` the caller owes a
-        ``flush`` of the transport in this turn of the loop.
+        Frames are sent in order. If ``soon`` is False, the caller must flush the transport in this
+        event loop iteration.
         """
         frames, limits = self._frames, self._limits
         unsent_bytes = self._unsent_bytes + len(frame)
@@ -366,7 +365,7 @@ class SendQueue:
         return True
 
     def flush(self) -> None:
-        """Write all frames to the stream in one piece."""
+        """Write all queued frames to the stream in a single write."""
         self._is_waiting = False
         frames = self._frames
         if self._stream is None or not frames:

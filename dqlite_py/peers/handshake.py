@@ -1,21 +1,21 @@
-"""How two members convince each other that they know the cluster's secret.
+"""The peer handshake, in which two members prove to each other that they know the cluster secret.
 
-The dialer speaks first. Frames, each one msgpack array:
+The dialer sends first. Each frame is one msgpack array:
 
     hello      ->  [magic, lowest version, highest version, cluster id, from id, to id,
-                    nonce, incarnation, attempt, words]
+                    nonce, incarnation, attempt, extensions]
     challenge  <-  ["challenge", version, nonce, acceptor's proof]
     proof      ->  ["proof", dialer's proof]
-    welcome    <-  ["welcome", words]
+    welcome    <-  ["welcome", extensions]
 
-The acceptor chooses the highest version that both speak, and of the secrets that it has the newest
-that the dialer names among its words. Words are a map that either side may
-extend: what is not known is not looked at. They are new in version 3. A dialer of version 2 takes
-nothing behind the welcome; an acceptor takes any hello that begins with the fields it knows.
+The acceptor chooses the highest common version, and the newest of its secrets that the dialer lists
+in its extensions. Extensions, added in version 3, are a map whose unknown keys are ignored. A
+dialer of version 2 accepts no extensions in the welcome. An acceptor accepts any hello that starts
+with the fields it knows.
 
-Either side may send ["rejected", error] instead and close. A proof is HMAC-SHA256 under the
-secret over a label naming the direction and both nonces' whole frames, so that no proof fits
-another connection, other parameters or the opposite direction.
+Either side may instead send ["rejected", error] and close. A proof is an HMAC-SHA256, keyed with
+the secret, of a label for the direction, the complete hello frame, the version and the acceptor's
+nonce. It is therefore invalid for another connection, other parameters or the opposite direction.
 """
 
 from __future__ import annotations
@@ -41,17 +41,17 @@ from dqlite_py.records import dataclass
 from dqlite_py.seams import Random, Stream
 
 MAGIC = "dqlite-py peer"
-VISIT_MAGIC = "dqlite-py visit"  # the first word of a server that is no member yet
+VISIT_MAGIC = "dqlite-py visit"  # starts the first frame of a non-member's probe
 NONCE_BYTES = 32
 INCARNATION_BYTES = 16
 
 REFUSAL_LINGER_S = 1.0
-"""How long the side that refuses waits for the other to hang up."""
+"""How long the rejecting side waits for the other side to close the connection."""
 
 REFUSAL_READ_BYTES = 4096
-"""What it reads of the other side's words meanwhile."""
+"""The most input that the rejecting side reads while it waits."""
 
-_URL_OVERHEAD_BYTES = 3  # msgpack's, of a string of up to 64 KiB
+_URL_OVERHEAD_BYTES = 3  # in msgpack, for a string of up to 64 KiB
 KEY_ID_BYTES = 8
 _KEY_LABEL = b"dqlite-py peer key 1"
 _DIALER_LABEL = b"dqlite-py peer handshake 1: dialer proves\0"
@@ -60,19 +60,22 @@ _ACCEPTOR_LABEL = b"dqlite-py peer handshake 1: acceptor proves\0"
 
 @dataclass(frozen=True, slots=True)
 class Epoch:
-    """Orders the connections one process dials to one member; processes are not ordered."""
+    """Orders the connections that one process dials to one member. Processes are not ordered."""
 
-    incarnation: bytes  # random, new in each process life
+    incarnation: bytes  # random, and different after each restart
     attempt: int
 
     def older_than(self, other: Epoch) -> bool:
-        """Tell whether this connection was dialled before ``other`` by the same process."""
+        """Return whether the same process dialed this connection before ``other``."""
         return self.incarnation == other.incarnation and self.attempt < other.attempt
 
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """What the dialer claims; proven once ``admit`` returns it."""
+    """The dialer's first handshake frame.
+
+    It is authenticated once ``Handshaker.accept`` returns it.
+    """
 
     lowest_version: int
     highest_version: int
@@ -82,28 +85,28 @@ class Hello:
     nonce: bytes
     epoch: Epoch
     introduction: Introduction
-    dialled: str  # the address at which it found this member; empty from version 2
-    keys: frozenset[bytes]  # names of the secrets that it knows; empty from earlier versions
+    dialled: str  # empty in version 2
+    keys: frozenset[bytes]  # of the secrets that it knows; empty from older releases
 
 
 @dataclass(frozen=True, slots=True)
 class Greeting:
-    """What the acceptor answered, once both sides are proven."""
+    """The acceptor's welcome as the dialer sees it, after both sides are authenticated."""
 
     introduction: Introduction
-    says_removed: bool  # this member is none any more
+    says_removed: bool
 
 
 @dataclass(slots=True)
 class Handshaker:
-    """One member's side of every handshake.
+    """Performs this member's side of peer handshakes, as dialer or as acceptor.
 
     Args:
         identity: this member.
-        secret: the cluster's secret.
-        random: nonces; cryptographically strong outside a simulation.
-        frame_limit_bytes: longest frame read before the other side has proven itself.
-        former_secret: what the cluster's secret was, while its members change it one by one.
+        secret: the cluster secret.
+        random: the source of nonces; must be cryptographically strong outside a simulation.
+        frame_limit_bytes: the largest frame accepted before the other side is authenticated.
+        former_secret: the previous cluster secret, during a rolling change of the secret.
     """
 
     identity: PeerIdentity
@@ -113,12 +116,11 @@ class Handshaker:
     former_secret: bytes = b""
 
     async def greet(self, stream: Stream, to_id: int, epoch: Epoch, address: str = "") -> Greeting:
-        """Dialer's side: return what the acceptor says once both sides have proven themselves.
+        """Run the handshake as the dialer, and return the acceptor's welcome.
 
-        ``address`` is what was dialled; the acceptor may not know that it is reached there.
-
-        Raises AuthenticationFailed or ClusterIdMismatch (found here or told by the other side)
-        and ConnectionError. The caller bounds the time and closes the stream on failure.
+        ``address`` is the dialed address, which the acceptor may not know to be its own. Raises
+        ConnectionError, and AuthenticationFailed or ClusterIdMismatch whichever side detects them.
+        The caller must apply a timeout, and close the stream on failure.
         """
         spoken = self.identity.versions
         sent = self._hello_frame(to_id, epoch, address)
@@ -144,13 +146,13 @@ class Handshaker:
                 raise FrameError("an unexpected frame at the end of the handshake")
 
     async def admit(self, stream: Stream, body: bytes) -> Hello:
-        """Acceptor's side: return the dialer's proven hello, which is ``body`` as it was read.
+        """Run the handshake as the acceptor, and return the authenticated hello.
 
-        The version of its introduction is the agreed one. Raises as ``greet`` does; a refusal has
-        been told to the dialer. The welcome is not sent yet: the caller calls ``welcome`` when it
-        is ready for the dialer's frames.
+        ``body`` is the hello frame as it was read. The result's ``peer_info`` has the negotiated
+        version. Raises like ``initiate``, after sending the rejection to the dialer. The caller
+        must call ``send_welcome`` when it is ready for the dialer's frames.
         """
-        # The bytes as received: a newer version's hello may hold more than is understood here.
+        # The proof covers the received bytes, because a newer hello may have fields unknown here.
         received = len(body).to_bytes(HEADER_BYTES, "big") + body
         hello = _parse_hello(_decode(body), self.identity.versions.highest)
         if (objection := self._objection(hello)) is not None:
@@ -170,19 +172,22 @@ class Handshaker:
         return hello
 
     def welcome(self, stream: Stream, hello: Hello, *, is_removed: bool) -> None:
-        """Acceptor: tell the dialer that it is served, or that it is no member any more."""
+        """Finish the handshake as the acceptor. ``is_removed`` adds a removal notice."""
         frame: list[Any] = ["welcome"]
         if hello.introduction.version >= FeatureVersion.INTRODUCTIONS:
             frame.append(self._own_words() | {"removed": is_removed})
         stream.write(encode_frame(frame))
 
     def is_left_behind(self, hello: Hello) -> bool:
-        """Tell whether a member of a cluster dials of which this one was made without it."""
+        """Return whether the dialer was left out when a reset created this cluster from its own.
+
+        Always False for a dialer whose protocol version cannot receive a removal notice.
+        """
         can_be_told = hello.introduction.version >= FeatureVersion.INTRODUCTIONS
         return can_be_told and hello.cluster_id in self.identity.former_clusters
 
     async def dismiss(self, stream: Stream, hello: Hello) -> None:
-        """Acceptor: tell the dialer that it is no member any more, and wait for it to hang up."""
+        """Notify the dialer that it is no longer a member, and wait for it to disconnect."""
         self.welcome(stream, hello, is_removed=True)
         await _until_hung_up(stream)
 
@@ -205,7 +210,7 @@ class Handshaker:
         return encode_frame(fields)
 
     def _own_words(self) -> dict[str, Any]:
-        urls, room_bytes = [], self.frame_limit_bytes // 2  # the rest is for all other fields
+        urls, room_bytes = [], self.frame_limit_bytes // 2  # half is left for the other fields
         for url in self.identity.peer_urls:
             room_bytes -= len(url.encode()) + _URL_OVERHEAD_BYTES
             if room_bytes >= 0:
@@ -214,7 +219,7 @@ class Handshaker:
         return {"product": own.product, "sqlite": own.sqlite, "peer_urls": urls}
 
     def _objection(self, hello: Hello) -> DqliteError | None:
-        """Return what is wrong with the claims whatever the secret."""
+        """Return an error for a wrong cluster id, member id or version in a hello, or None."""
         if hello.cluster_id != self.identity.cluster_id and not self.is_left_behind(hello):
             return ClusterIdMismatch()
         if hello.to_id != self.identity.member_id or hello.from_id == self.identity.member_id:
@@ -227,13 +232,13 @@ class Handshaker:
         return None
 
     def _secrets(self) -> list[bytes]:
-        """Return what proves a member, the newest first."""
+        """Return the secrets that authenticate a member, newest first."""
         return [self.secret, self.former_secret] if self.former_secret else [self.secret]
 
     def _shared_with(self, hello: Hello) -> bytes:
-        """Return the newest secret that the dialer has too, by what it says.
+        """Return the newest secret that the dialer claims to know too.
 
-        One of an earlier version does not say, and was there before the secret changed.
+        A dialer of an older release lists none, and is assumed to have the former secret.
         """
         if not hello.keys:
             return self.former_secret or self.secret
@@ -242,25 +247,28 @@ class Handshaker:
 
 
 def _proof(secret: bytes, label: bytes, hello_frame: bytes, version: int, nonce: bytes) -> bytes:
-    # Both frames carry their length, so no two transcripts share their bytes.
+    # Both frames are length-prefixed, so different transcripts never have the same bytes.
     transcript = label + hello_frame + encode_frame([version, nonce])
     return hmac.new(secret, transcript, hashlib.sha256).digest()
 
 
 def _key_id(secret: bytes) -> bytes:
-    """Return what names a secret in public; it helps to guess it no more than a proof does."""
+    """Return a public identifier of a secret.
+
+    It reveals no more about the secret than a proof does.
+    """
     return hmac.digest(secret, _KEY_LABEL, "sha256")[:KEY_ID_BYTES]
 
 
 def is_visit(body: bytes) -> bool:
-    """Tell whether the first frame of a connection is a visitor's, not a member's."""
+    """Return whether the first frame of a connection is a non-member's probe instead of a hello."""
     return bool(decode_body(body)[0] == VISIT_MAGIC)
 
 
 async def refused(stream: Stream, error: DqliteError) -> DqliteError:
-    """Tell the other side why it is turned away and return ``error``, to be raised.
+    """Send ``error`` to the other side as the reason for rejecting it, and return it to be raised.
 
-    Waits a moment for the other side to hang up, because closing first may lose the reason.
+    Waits briefly for the other side to disconnect, because closing first may lose the reason.
     """
     stream.write(encode_frame(["rejected", to_wire(error)]))
     await _until_hung_up(stream)
@@ -274,7 +282,7 @@ async def _until_hung_up(stream: Stream) -> None:
 
 
 def why(error: OSError | DqliteError) -> str:
-    """Return in a few words what kept two members apart."""
+    """Return a short description of why a connection between two members failed."""
     match error:
         case TimeoutError():
             return "timed out"
@@ -296,7 +304,7 @@ def _decode(body: bytes) -> list[Any]:
 
 
 def _words(more: list[Any]) -> dict[Any, Any]:
-    """Return the map behind a frame's known fields; an empty one if there is none."""
+    """Return the extension map that follows a frame's known fields, or an empty one."""
     return more[0] if more and isinstance(more[0], dict) else {}
 
 
@@ -315,7 +323,7 @@ def _key_ids(said: Any) -> frozenset[bytes]:
 
 
 def _is_dialled(url: object) -> bool:
-    """Tell whether ``url`` can be given to whoever dials."""
+    """Return whether ``url`` is a well-formed URL with a host."""
     try:
         return isinstance(url, str) and bool(urlsplit(url).netloc)
     except ValueError:

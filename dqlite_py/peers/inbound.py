@@ -1,4 +1,4 @@
-"""The inbound half: connections that other members dialled, one live a member."""
+"""Inbound peer connections: those that other members dialed, at most one per member."""
 
 from __future__ import annotations
 
@@ -38,18 +38,19 @@ from dqlite_py.raft.messages import Message, MessageKind
 from dqlite_py.seams import Clock, Stream, until_next
 
 _PONG_FRAME = encode_frame([FrameKind.PONG.value])
-# An answer to no call, which every version passes over: bytes arrive, though no ping among them.
+# A reply to call id 0, which every version ignores. It shows the dialer that the link works while
+# its ping is stuck behind other data.
 _SIGN_OF_LIFE = encode_frame([FrameKind.REPLY.value, 0, b""])
 _REPLY_OVERHEAD_BYTES = 32
-_ROUNDS_UNTIL_A_SIGN = 2  # each ping is answered: one a round, if it is not held up
-REPLACED_MAX = 8  # processes of one member that are remembered
+_ROUNDS_UNTIL_A_SIGN = 2  # normally each round has one ping and one pong
+REPLACED_MAX = 8  # remembered per member
 
 Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 """Starts a task that the transport's task group owns."""
 
 
 class InboundConnection:
-    """One authenticated connection from another member: its frames in, our answers out."""
+    """An authenticated connection from another member, which delivers messages and RPCs."""
 
     def __init__(
         self,
@@ -85,22 +86,22 @@ class InboundConnection:
         self._calls = 0
         self._bulk_tasks: dict[int, asyncio.Task[None]] = {}  # by call id, while they run
         self._silent_rounds = 0
-        self._rounds_unanswered = 0  # since the dialer last had a frame from here
+        self._rounds_unanswered = 0
         self._live = True
 
     def replace(self) -> None:
-        """End this connection: nothing that still arrives on it counts."""
+        """Close the connection, and ignore frames that have arrived but were not processed yet."""
         self._live = False
         self._queue.detach()
         self._stream.close()
 
     def send(self, message: Message) -> bool:
-        """Queue a message on the way back; return False when it must be dropped."""
+        """Queue a Raft message for the dialer; return False if it has to be dropped."""
         frame = encode_message(message)
         return len(frame) <= self._limits.frame_bytes and self._queue.put(frame)
 
     async def serve(self) -> None:
-        """Handle frames until the connection ends or is replaced."""
+        """Process incoming frames until the connection ends or a newer one replaces it."""
         self._watch_for_silence()
         try:
             await self._stream.receive(self._take)
@@ -112,7 +113,7 @@ class InboundConnection:
             self.replace()
 
     def _take(self, data: bytes) -> None:
-        self._silent_rounds = 0  # a slow link may need longer than that for one frame
+        self._silent_rounds = 0  # any bytes count, because one frame can take long on a slow link
         try:
             self._frames.cut(data, self._handle)
         finally:
@@ -121,7 +122,7 @@ class InboundConnection:
     def _handle(self, body: bytes) -> None:
         self._own.bytes_received += HEADER_BYTES + len(body)
         if not self._live:
-            return  # it had arrived before this connection was replaced
+            return  # the frame arrived before this connection was closed
         match decode_body(body):
             case [FrameKind.MESSAGE, *_] as content:
                 self._deliver(decode_message(content))
@@ -144,7 +145,7 @@ class InboundConnection:
             raise FrameError(f"a message from {message.from_:x} to {message.to:x}")
         try:
             self._handler.on_message(message)
-        except Exception as error:  # the owner decides; the connection is not to blame
+        except Exception as error:  # the handler decides; the connection stays open
             self._handler.on_error(error)
 
     # --- calls --------------------------------------------------------------------------------
@@ -159,7 +160,7 @@ class InboundConnection:
         self._counters.calls_served += 1
         try:
             answer = self._handler.on_call(self.member_id, method, payload)
-        except Exception as error:  # told to the caller
+        except Exception as error:  # sent to the caller
             self._fail(call_id, error)
             return
         if isinstance(answer, bytes):
@@ -185,7 +186,7 @@ class InboundConnection:
     async def _finish(self, call_id: int, answer: Coroutine[Any, Any, bytes]) -> None:
         try:
             payload = await answer
-        except Exception as error:  # told to the caller
+        except Exception as error:  # sent to the caller
             self._fail(call_id, error)
         else:
             self._reply(call_id, payload)
@@ -207,8 +208,8 @@ class InboundConnection:
 
     # --- the stream ---------------------------------------------------------------------------
     def _put(self, frame: bytes) -> None:
-        # A dialer that does not take its answers is as good as gone: its calls then fail with
-        # ConnectionLost instead of waiting for answers that were dropped.
+        # Disconnect a dialer that does not read its responses. Its calls then fail with
+        # ConnectionLost instead of waiting for responses that were dropped.
         self._rounds_unanswered = 0
         if self._live and not self._queue.put(frame):
             self.replace()
@@ -219,7 +220,7 @@ class InboundConnection:
             self.replace()
             return
         if self._rounds_unanswered >= _ROUNDS_UNTIL_A_SIGN and not self._silent_rounds:
-            self._put(_SIGN_OF_LIFE)  # its ping waits behind what is still arriving
+            self._put(_SIGN_OF_LIFE)  # its ping is queued behind the data that is arriving
         self._silent_rounds += 1
         self._rounds_unanswered += 1
         loop = asyncio.get_running_loop()
@@ -228,7 +229,7 @@ class InboundConnection:
 
 
 class Reception:
-    """Admits inbound connections and keeps the live one of each member."""
+    """Authenticates inbound peer connections, and keeps the newest one of each member."""
 
     def __init__(
         self,
@@ -251,19 +252,20 @@ class Reception:
         self._admitted = admitted
         self._unauthenticated = 0
         self._live: dict[int, InboundConnection] = {}
-        # Of each member the processes whose connection another one took, and whether it was told.
+        # For each member, the incarnations whose connection was replaced, and whether each has been
+        # reported as a duplicate.
         self._replaced: defaultdict[int, dict[bytes, bool]] = defaultdict(dict)
 
     def live(self) -> frozenset[int]:
-        """Return the members whose inbound connection stands."""
+        """Return the ids of the members that have an inbound connection."""
         return frozenset(self._live)
 
     def dialled(self) -> frozenset[str]:
-        """Return where the members that are connected found this one; "" if one does not say."""
+        """Return the addresses at which connected members dialed this one; "" if unreported."""
         return frozenset(connection.dialled for connection in self._live.values())
 
     def send(self, message: Message) -> bool:
-        """Send a message back over its receiver's inbound connection, if one stands."""
+        """Send a message over its recipient's inbound connection; return whether that worked."""
         connection = self._live.get(message.to)
         return connection is not None and connection.send(message)
 
@@ -273,7 +275,7 @@ class Reception:
             connection.replace()
 
     async def serve(self, stream: Stream, spawn: Spawn) -> None:
-        """Authenticate one inbound stream and serve it to its end."""
+        """Authenticate one inbound stream and serve it until it ends."""
         try:
             hello = await self._admit(stream)
             if hello is not None and self._handshaker.is_left_behind(hello):
@@ -310,7 +312,7 @@ class Reception:
         return None
 
     async def _first_byte(self, stream: Stream) -> bytes:
-        """Return it, or nothing if the other side only looked whether somebody listens."""
+        """Return the stream's first byte, or b"" if the connection was only a port check."""
         try:
             return await stream.read_exactly(1)
         except ConnectionError:
@@ -318,7 +320,7 @@ class Reception:
             return b""
 
     def _objection(self, hello: Hello) -> DqliteError | None:
-        """Refuse a connection dialled before the live one, and members beyond the limit."""
+        """Return the error for an outdated connection or one over the limit, or None."""
         live = self._live.get(hello.from_id)
         if live is None and len(self._live) >= self._limits.inbound_members:
             return AuthenticationFailed(detail="too many members are connected")
@@ -357,15 +359,16 @@ class Reception:
             self._handler.on_rejected(stream.peer_address(), str(error))
         except OSError:
             self._counters.peers[member_id].receive_failures += 1
-            return  # the dialer notices too, and tells its own side why
+            return  # the dialer notices the failure too, and reports it
         finally:
             if self._live.get(member_id) is connection:
                 del self._live[member_id]
 
     def _tell_twins(self, hello: Hello, stream: Stream) -> None:
-        """Say it, once, when two processes are one member: one runs on a copy of its directory.
+        """Report once that two processes run as one member, on copies of its data directory.
 
-        A process that was replaced by another never comes back, unless both live.
+        A process whose connection was replaced by another's never reconnects, unless both are
+        running.
         """
         newer = hello.epoch.incarnation
         older = self._live[hello.from_id].epoch.incarnation

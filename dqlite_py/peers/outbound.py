@@ -1,4 +1,4 @@
-"""The outbound half of one peer: a connection kept up, messages and calls sent over it."""
+"""The outbound connection to one peer, with reconnection, and the messages and RPCs sent on it."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ from dqlite_py.raft.messages import Message
 from dqlite_py.seams import Clock, Network, Random, Stream, TlsFailed, until_next
 
 _CALL_OVERHEAD_BYTES = 64  # array, kind, call id and lengths around method and payload
-_REASONS_MAX = 16  # told of one peer until it is connected again
+_REASONS_MAX = 16  # per peer, until it is connected again
 _PING_FRAME = encode_frame([FrameKind.PING.value])
 
 
 def address_of(url: str) -> str:
-    """Return the network's address of a peer URL; a bare ``host:port`` is one already.
+    """Return the ``Network`` address for a peer URL. A bare ``host:port`` is returned unchanged.
 
-    ``https`` stays in front, so that whoever dials can not forget it.
+    The scheme ``https`` is kept, so that the address cannot be dialed without TLS by mistake.
     """
     if "://" not in url:
         return url
@@ -59,7 +59,10 @@ def address_of(url: str) -> str:
 
 
 class PendingCall:
-    """One call: ``sent`` decides whether a failure leaves its outcome unknown."""
+    """An RPC that waits for its response.
+
+    Once it is ``sent``, a failure leaves its outcome unknown.
+    """
 
     __slots__ = ("call_id", "deadline_s", "future", "sent")
 
@@ -71,10 +74,10 @@ class PendingCall:
 
 
 class CallTable:
-    """The calls to one peer that have no outcome yet.
+    """The pending RPCs to one peer.
 
-    One timer looks through all deadlines while there are any, because a timer for each call costs
-    more than the rest of the call.
+    A single periodic timer checks all deadlines while calls are pending, because a timer per call
+    would cost more than the rest of the call.
     """
 
     def __init__(self, clock: Clock, limit: int, timer_s: float) -> None:
@@ -89,7 +92,7 @@ class CallTable:
         return len(self._calls)
 
     def open(self, timeout_s: float) -> PendingCall:
-        """Register a call; raise TooManyRequests at the limit."""
+        """Register a new call; raise TooManyRequests if too many are pending."""
         if len(self._calls) >= self._limit:
             raise TooManyRequests
         loop = asyncio.get_running_loop()
@@ -101,23 +104,23 @@ class CallTable:
         return call
 
     def forget(self, call: PendingCall) -> None:
-        """Drop a call whose caller is no longer interested; harmless when it is settled."""
+        """Remove a call whose caller has stopped waiting. Does nothing if the call is complete."""
         self._calls.pop(call.call_id, None)
 
     def answer(self, call_id: int, payload: bytes) -> None:
-        """Settle a call with its answer; one that nobody waits for any more is ignored."""
+        """Complete a call with its response. The response to an abandoned call is ignored."""
         call = self._calls.pop(call_id, None)
         if call is not None and not call.future.done():
             call.future.set_result(payload)
 
     def fail(self, call_id: int, error: DqliteError) -> None:
-        """Settle a call with the error that the other side raised."""
+        """Complete a call with an error, normally one that the peer raised."""
         call = self._calls.pop(call_id, None)
         if call is not None and not call.future.done():
             call.future.set_exception(error)
 
     def connection_gone(self) -> None:
-        """Fail all calls: ConnectionLost for those sent, PeerUnreachable for the others."""
+        """Fail all calls: with ConnectionLost if they were sent, otherwise with PeerUnreachable."""
         calls = list(self._calls.values())
         self._calls.clear()
         for call in calls:
@@ -144,13 +147,13 @@ class CallTable:
 
 
 class OutboundPeer:
-    """One peer as seen by its sender.
+    """Maintains the outbound connection to one peer, and sends messages and RPCs over it.
 
     Args:
-        member_id: the peer.
-        addresses: as the network takes them, tried in turn.
-        incarnation: names this process life in every handshake.
-        met: told what the peer says of itself, before the connection is used.
+        member_id: the peer's id.
+        addresses: the peer's ``Network`` addresses, tried in rotation.
+        incarnation: identifies this process in every handshake.
+        on_handshake: receives the peer's ``PeerInfo`` before the connection is used.
     """
 
     def __init__(
@@ -189,26 +192,26 @@ class OutboundPeer:
         self._held_calls: list[tuple[PendingCall, bytes]] = []
         self._held_call_bytes = 0
         self._attempt = 0
-        self._turn = 0  # of the addresses: which one is dialled next
+        self._turn = 0
         self._address = ""
         self._accepted_at: set[str] = set()  # addresses that accepted the latest attempt
         self._dialing = False
         self._stream: Stream | None = None
         self._silent_pings = 0
-        self._pinged_s: deque[float] = deque()  # when, if the answer has not come yet
+        self._pinged_s: deque[float] = deque()  # send times of the pings without a pong
         self._told_reasons: set[str] = set()  # since the last connection
         self._telling_unreachable = False
         self._hurry = asyncio.Event()
 
-    # --- for the owner ------------------------------------------------------------------------
+    # --- methods for the transport ----------------------------------------------------------------
     @property
     def connected(self) -> bool:
-        """Whether the connection stands."""
+        """Whether the connection is established and authenticated."""
         return self._stream is not None
 
     @property
     def listens(self) -> bool:
-        """Whether a process accepts connections at one of the addresses, even if not as a peer."""
+        """Whether a process listens at one of the peer's addresses, even if handshakes fail."""
         return not self._accepted_at.isdisjoint(self._addresses)
 
     @property
@@ -216,7 +219,7 @@ class OutboundPeer:
         return list(dict.fromkeys([*self._listed, *self._others]))
 
     def set_addresses(self, addresses: Sequence[str]) -> None:
-        """Replace the addresses; a connection to one that is gone is closed and made anew."""
+        """Replace the peer's listed addresses; reconnect if the current one is removed."""
         if self._listed == tuple(addresses):
             return
         self._listed = tuple(addresses)
@@ -226,15 +229,15 @@ class OutboundPeer:
         self.hurry()
 
     def also_at(self, addresses: Iterable[str]) -> None:
-        """Replace the addresses to try behind the others; a connection that stands is kept."""
+        """Replace the addresses to try after the listed ones. An established connection is kept."""
         self._others = tuple(addresses)
 
     def hurry(self) -> None:
-        """Dial at once if waiting to: there is reason to think that the peer is up."""
+        """Redial now instead of waiting for the backoff, because the peer is probably up."""
         self._hurry.set()
 
     def send(self, message: Message, *, soon: bool) -> None:
-        """Queue a message, or drop it and tell the handler soon; never blocks."""
+        """Queue a Raft message, or drop it and schedule ``on_unreachable``. Never blocks."""
         if self._stream is not None or self._dialing:
             frame = encode_message(message)
             if len(frame) > self._limits.frame_bytes:
@@ -247,7 +250,7 @@ class OutboundPeer:
         self._tell_unreachable()
 
     def open_call(self, method: str, payload: bytes, timeout_s: float) -> PendingCall:
-        """Send a call, or hold it while the connection is being made; see PeerTransport.call."""
+        """Send an RPC, or hold it until the connection is up; see ``PeerTransport.call``."""
         if self._stream is None and not self._dialing:
             raise PeerUnreachable
         if len(payload) + len(method) * 4 + _CALL_OVERHEAD_BYTES > self._limits.frame_bytes:
@@ -270,23 +273,23 @@ class OutboundPeer:
         return call
 
     def forget(self, call: PendingCall) -> None:
-        """Drop a call nobody waits for any more."""
+        """Remove a call whose caller has stopped waiting."""
         self._calls.forget(call)
 
     def cancel(self, call: PendingCall, method: str) -> None:
-        """Ask the peer to stop a bulk call, which could otherwise run for minutes; best effort."""
+        """Ask the peer to stop a bulk call, which could otherwise run for minutes. Best effort."""
         if call.sent and self._stream is not None and method.startswith(self._limits.bulk_methods):
             call_id = call.call_id.to_bytes(8, "big")
             self._queue.put(encode_frame([FrameKind.CALL.value, 0, CANCEL_METHOD, call_id]))
 
     async def run(self) -> None:
-        """Keep the connection up until cancelled; then fail what is under way."""
+        """Connect, and reconnect with backoff, until cancelled; then fail the pending calls."""
         backoff_s = self._limits.backoff_first_s
         try:
             while True:
                 dialled_s = self._clock.now_s()
                 await self._connect_once()
-                # A connection that breaks at once, again and again, is no reason to hurry.
+                # Only a connection that lasted resets the backoff.
                 if self._clock.now_s() - dialled_s > self._limits.backoff_longest_s:
                     backoff_s = self._limits.backoff_first_s
                 await self._pause(backoff_s)
@@ -296,7 +299,7 @@ class OutboundPeer:
 
     # --- one connection -----------------------------------------------------------------------
     async def _connect_once(self) -> None:
-        """Dial and serve one connection to its end."""
+        """Dial the peer, and serve the connection until it ends."""
         self._dialing = True
         self._hurry.clear()
         reason = "stopped"
@@ -353,10 +356,10 @@ class OutboundPeer:
         return stream
 
     def _stand(self, stream: Stream) -> None:
-        """The connection stands: release what was held for it."""
+        """Start using a newly authenticated connection, and send what was queued for it."""
         self._dialing = False
         self._stream = stream
-        self._turn -= 1  # it will be there again
+        self._turn -= 1  # try the same address first next time
         self._silent_pings = 0
         self._pinged_s.clear()
         self._told_reasons.clear()
@@ -372,11 +375,12 @@ class OutboundPeer:
         self._handler.on_connected(self.member_id)
 
     async def _receive(self, stream: Stream) -> None:
-        """Settle calls with the answers that arrive; raise when the connection ends."""
+        """Process incoming frames until the connection ends, which raises."""
         frames = FrameCutter(self._limits.frame_bytes)
 
         def take(data: bytes) -> None:
-            self._silent_pings = 0  # a slow link may need longer than that for one frame
+            # Any bytes count, because one frame can take long on a slow link.
+            self._silent_pings = 0
             try:
                 frames.cut(data, self._handle)
             finally:
@@ -407,7 +411,7 @@ class OutboundPeer:
                 raise FrameError(f"an unexpected frame: {str(content)[:80]}")
 
     def _pong(self, wall_s: float | None) -> None:
-        """Take the time since the ping; frames that were queued before it count (etcd's do too)."""
+        """Record the RTT of a ping. As in etcd, it includes the wait behind earlier frames."""
         if self._pinged_s:
             sent_s, now_s = self._pinged_s.popleft(), self._clock.now_s()
             if wall_s is not None:
@@ -417,19 +421,19 @@ class OutboundPeer:
             self._own.last_round_trips_s.append(round_trip_s)
 
     def _deliver(self, message: Message) -> None:
-        """Take a message that came back: its sender does not know us as a peer yet."""
+        """Deliver a Raft message from the acceptor, whose member list lacks this member."""
         if message.from_ != self.member_id:
             raise FrameError(f"a message from {message.from_:x} to {message.to:x}")
         try:
             self._handler.on_message(message)
-        except Exception as error:  # the owner decides; the connection is not to blame
+        except Exception as error:  # the handler decides; the connection stays open
             self._handler.on_error(error)
 
     def _ping(self) -> None:
-        """Ping the peer, or give the connection up after too many pings without a sound.
+        """Send a ping, or close the connection after too many pings without any input.
 
-        Rounds are counted instead of seconds, so that a process that was stopped for a while
-        first reads what has arrived meanwhile.
+        Pings are counted instead of seconds, so that a process that was suspended first reads what
+        arrived in the meantime.
         """
         stream = self._stream
         if stream is None:
@@ -473,11 +477,14 @@ class OutboundPeer:
     def _tell_disconnected(self, reason: str) -> None:
         self._tell_unreachable()
         if reason not in self._told_reasons and len(self._told_reasons) < _REASONS_MAX:
-            self._told_reasons.add(reason)  # several addresses fail in turn, each in its own way
+            self._told_reasons.add(reason)  # each address may fail for a different reason
             self._handler.on_disconnected(self.member_id, reason)
 
     def _tell_unreachable(self) -> None:
-        """Tell the handler soon, once for a burst: the caller of ``send`` may be inside Raft."""
+        """Schedule one ``on_unreachable`` per burst.
+
+        It is deferred because Raft may be on the stack.
+        """
         if not self._telling_unreachable:
             self._telling_unreachable = True
             asyncio.get_running_loop().call_soon(self._unreachable)

@@ -1,4 +1,4 @@
-"""The peer transport: one outbound connection per peer, one listener, one owner of all tasks."""
+"""The peer transport: one listener, one outbound connection per peer, and all their tasks."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ SHORTEST_SECRET_BYTES = 16
 
 
 class PeerTransport:
-    """Carries Raft messages and calls between the members of one cluster.
+    """Carries Raft messages and RPCs between the members of one cluster.
+
+    Call all methods on the same running event loop.
 
     Args:
-        network: makes streams.
-        identity: this member; checked against the other side in every handshake.
-        secret: the cluster's secret, at least 16 bytes of full entropy.
-        clock: deadlines.
-        random: nonces and jitter; cryptographically strong outside a simulation
-            (``random.SystemRandom`` fits).
-        limits: bounds.
-        handler: told of everything that happens.
-        listen_addresses: ``host:port`` or URLs to serve; empty for none.
-
-    All methods belong to one event loop, which runs when they are called.
+        network: creates the streams.
+        identity: this member; the other side checks it in every handshake.
+        secret: the cluster secret, at least 16 random bytes.
+        clock: the clock for deadlines.
+        random: the source of nonces and jitter. Outside a simulation it must be
+            cryptographically strong, like ``random.SystemRandom``.
+        limits: size limits and timeouts.
+        handler: receives messages, calls and connection events.
+        listen_addresses: the ``host:port`` addresses or URLs to listen on; may be empty.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class PeerTransport:
         self._counters = TransportCounters()
         self._outgoing = Outgoing()
         self.flush = self._outgoing.flush
-        """Write what ``send`` has queued now instead of in the next turn of the loop."""
+        """Write what ``send`` has queued now, instead of in the next event loop iteration."""
         self._reception = Reception(
             self._handshaker,
             limits,
@@ -85,14 +85,14 @@ class PeerTransport:
 
     @property
     def counters(self) -> TransportCounters:
-        """Totals since start."""
+        """The transport's counters since the process started."""
         return self._counters
 
     async def run(self, listening: Callable[[], None] | None = None) -> None:
-        """Listen and keep connections up until cancelled; then close them all.
+        """Listen and maintain the connections to all peers until cancelled; then close them.
 
-        ``listening`` is called once the listeners stand. Raises StartRefused if they cannot.
-        Calls under way when it ends fail with ConnectionLost or PeerUnreachable.
+        ``listening`` is called once the listeners are open. Raises StartRefused if they cannot be
+        opened. Calls that are pending at the end fail with ConnectionLost or PeerUnreachable.
         """
         stop_listening = await self._network.listen(self._listen_addresses, self._accept)
         async with asyncio.TaskGroup() as group:
@@ -104,17 +104,19 @@ class PeerTransport:
                     listening()
                 await asyncio.get_running_loop().create_future()
             finally:
-                # Before the group cancels its tasks: it would wait for one that is added later.
+                # Do this before the group cancels its tasks, or it would wait for one added later.
                 self._group = None
                 stop_listening()
 
     def set_peers(self, peers: Mapping[int, Sequence[str]]) -> None:
-        """Replace the peers: member id to peer URLs; this member's own id is ignored.
+        """Replace the set of peers, given as peer URLs by member id.
 
-        May be called before ``run``. Removing a peer closes its connections, both ways, and fails
-        its calls; a removed member that dials again is still admitted, because a member may be
-        newer than what is known here. Where a member said that it wants to be reached is dialled
-        too, after the URLs given here.
+        This member's own id is ignored.
+
+        May be called before ``run``. Removing a peer closes its connections in both directions and
+        fails its calls. A member that is not a peer may still connect, because it may be newer than
+        the local member list. The URLs that a peer advertised in its handshake are dialed after
+        those given here.
         """
         wanted = {
             member_id: [address_of(url) for url in urls]
@@ -141,7 +143,7 @@ class PeerTransport:
                 self._start(peer)
 
     def also_dial(self, member_id: int, urls: Sequence[str]) -> None:
-        """Dial a peer that is not connected at these URLs too, until it says itself where it is."""
+        """Also try ``urls`` for a disconnected peer, until its next handshake."""
         peer = self._peers.get(member_id)
         if peer is not None and not peer.connected:
             said = self._introductions.get(member_id)
@@ -149,15 +151,21 @@ class PeerTransport:
             peer.also_at(map(address_of, (*own, *urls)))
 
     def accept_too(self, former_secret: bytes) -> None:
-        """Take what the cluster's secret was besides the new one; to be called before ``run``."""
+        """Accept the previous cluster secret in addition to the current one.
+
+        Call this before ``run``.
+        """
         self._handshaker.former_secret = former_secret
 
     def serve_visits(self, visits: Visits) -> None:
-        """Let ``visits`` answer servers that are no members; until then they are turned away."""
+        """Set the handler for probes from servers that are not members.
+
+        Without one they are rejected.
+        """
         self._reception.visits = visits
 
     def connected(self) -> frozenset[int]:
-        """Return the ids of the peers whose outbound connection stands."""
+        """Return the ids of the peers to which the outbound connection is established."""
         return frozenset(member_id for member_id, peer in self._peers.items() if peer.connected)
 
     def listening(self) -> frozenset[int]:
@@ -169,7 +177,7 @@ class PeerTransport:
         return frozenset(self._peers)
 
     def introductions(self) -> dict[int, Introduction]:
-        """Return what each member said of itself when it last connected, which may be over."""
+        """Return each member's ``PeerInfo`` from its last handshake, even if it is offline now."""
         return dict(self._introductions)
 
     def wall_clock(self, member_id: int) -> WallClock | None:
@@ -178,24 +186,29 @@ class PeerTransport:
         return None if peer is None else peer.wall_clock
 
     def inbound_members(self) -> frozenset[int]:
-        """Return the ids of the members whose inbound connection stands."""
+        """Return the ids of the members that have an inbound connection."""
         return self._reception.live()
 
     def reached_at(self) -> frozenset[str]:
-        """Return the addresses at which members have dialled this one and stay connected.
+        """Return the addresses at which the currently connected members dialed this one.
 
-        An empty one is that of a member that does not say; it dials only where this one is listed.
+        An empty string stands for a member whose version does not report it. Such a member dials
+        only the addresses in the member list.
         """
         return self._reception.dialled()
 
     def send(self, message: Message, *, soon: bool = True) -> None:
-        """Queue a Raft message; never blocks or raises. A dropped one is told to the handler.
+        """Queue a Raft message.
 
-        It leaves in the next turn of the loop; without ``soon`` the caller owes a ``flush``.
-        Ordering: messages to one peer arrive in the order of ``send`` or not at all. A message
-        to a member that is no peer goes back over that member's own connection, if one stands:
-        a member that was away may be led by one that is newer than its member list. Otherwise it
-        is dropped without a word, because Raft may know of a member before or after the list does.
+        Never blocks or raises; a dropped message triggers ``on_unreachable``.
+
+        The message is sent in the next event loop iteration. If ``soon`` is False, the caller must
+        call ``flush``. Messages to one peer arrive in order or not at all.
+
+        A message to a member that is not a peer uses that member's inbound connection, if there is
+        one: after downtime, this member's leader may be newer than its member list. Otherwise the
+        message is dropped silently, because Raft may learn of a member before or after the list
+        does.
         """
         peer = self._peers.get(message.to)
         if peer is not None:
@@ -206,11 +219,12 @@ class PeerTransport:
             self._counters.messages_dropped += 1
 
     async def call(self, to: int, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Run ``method`` on another member and return its answer.
+        """Call ``method`` on another member and return its response.
 
-        Raises PeerUnreachable (nothing was sent), TooManyRequests, RequestTooLarge (not sent),
-        RequestTimeout or ConnectionLost (outcome unknown), or what the other side raised. The
-        timeout may come ``limits.call_timer_s`` late. Calls may overtake each other.
+        Raises PeerUnreachable, TooManyRequests or RequestTooLarge if the call was not executed, and
+        RequestTimeout or ConnectionLost if its outcome is unknown. An error of the peer's handler
+        is raised as it is. The timeout may fire up to ``limits.call_timeout_resolution_s`` late.
+        Calls may complete out of order.
         """
         peer = self._peers.get(to)
         if peer is None:
@@ -249,7 +263,7 @@ class PeerTransport:
 
     async def _accept(self, stream: Stream) -> None:
         if self._group is None:
-            stream.close()  # not ready yet, or no more: the dialer tries again
+            stream.close()  # not started yet, or stopped: the dialer retries
         else:
             self._spawn(self._reception.serve(stream, self._spawn))
 

@@ -9,9 +9,9 @@ _DRIFT: Final = 1e-3  # the largest rate difference that is assumed between two 
 
 
 class WallClock:
-    """Bounds on a peer's wall clock minus the local monotonic clock, in seconds.
+    """Lower and upper bounds on a peer's wall clock minus the local monotonic clock, in seconds.
 
-    The local wall clock plays no part, so a jump of it does not change the estimate.
+    The local wall clock is not involved, so a jump of it does not change the estimate.
     """
 
     __slots__ = ("highest_s", "lowest_s", "measured_s")
@@ -19,7 +19,7 @@ class WallClock:
     def __init__(self) -> None:
         self.lowest_s = -math.inf
         self.highest_s = math.inf
-        self.measured_s = -math.inf  # monotonic time at which the last answered ping was sent
+        self.measured_s = -math.inf  # monotonic time at which the ping of the last pong was sent
 
     def observe(self, wall_s: float, sent_s: float, received_s: float) -> None:
         """Record that the peer read ``wall_s`` between two local monotonic times.

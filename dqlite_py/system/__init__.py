@@ -1,1 +1,1 @@
-"""Operating system services: the real clock, threads, disk and network behind the seams, and TLS."""
+"""The real clock, threads, disk and network behind the seams, and TLS."""

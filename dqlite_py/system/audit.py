@@ -86,8 +86,7 @@ class AuditLog:
         is_change: bool = False,
         **fields: Value,
     ) -> None:
-        """Log an event like `log_event`, or count it for this window's summary if it is over the
-        limit.
+        """Log an event like `log_event`, or only count it if it is over the rate limit.
 
         ``is_change`` marks an administrative change, which has a larger allowance if it succeeded.
         """
@@ -99,7 +98,7 @@ class AuditLog:
             usage.suppressed[event] += 1
 
     async def run(self) -> None:
-        """End a rate-limit window every ``RATE_LIMIT_WINDOW_S``, and the last one when cancelled."""
+        """End a rate-limit window every ``RATE_LIMIT_WINDOW_S``, and when cancelled."""
         try:
             while True:
                 await asyncio.sleep(WINDOW_S)

@@ -124,7 +124,7 @@ def ipv4_of(host: str) -> str:
 
 
 def why_not(error: OSError | ValueError) -> str:
-    """Return a short description of an error from resolving, binding or connecting to an address."""
+    """Describe an error from resolving, binding or connecting to an address."""
     if isinstance(error, socket.gaierror):
         return "unknown host"
     if isinstance(error, OSError) and error.errno:

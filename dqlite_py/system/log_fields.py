@@ -23,9 +23,7 @@ def with_fields(record: logging.LogRecord) -> str:
 
 
 def quoted(value: Any) -> str:
-    """Return ``value`` as text, quoted if it is empty or has spaces, quotes, "=" or control
-    characters.
-    """
+    """Return ``value`` as text, quoted and escaped if it would be ambiguous in a log line."""
     text = str(value)
     if text and text.isprintable() and not any(character in text for character in ' "='):
         return text

@@ -129,7 +129,7 @@ class TcpStream(asyncio.Protocol):
 
     # --- asyncio.Protocol ---------------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Set up a newly established connection, and announce it to the listener if it is inbound."""
+        """Set up a new connection, and announce it to the listener if it is inbound."""
         # uvloop's transports do not inherit from asyncio's, they only behave like them.
         transport = cast(asyncio.Transport, transport)
         self._transport = transport
@@ -231,8 +231,7 @@ class TcpNetwork:
     async def listen(
         self, addresses: Sequence[str], accept: Callable[[TcpStream], Awaitable[None]]
     ) -> Callable[[], None]:
-        """Run ``accept(stream)`` for each inbound connection; return a function that stops
-        listening.
+        """Run ``accept(stream)`` for each inbound connection; return a function to stop.
 
         Raises StartRefused with the first address that cannot be bound, and then listens on none.
         Stopping closes the listening sockets and cancels the running ``accept`` calls.
@@ -277,7 +276,7 @@ class _Listener:
     async def add(
         self, address: str, place: tuple[str, int], places: Sequence[tuple[str, int]]
     ) -> None:
-        """Listen on ``address``, one of all ``places``; raise StartRefused if it cannot be bound."""
+        """Listen on ``address``, one of ``places``; raise StartRefused if it cannot be bound."""
         secure, _ = split_scheme(address)
         context = self._tls.listening if secure and self._tls is not None else None
         try:

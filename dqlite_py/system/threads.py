@@ -81,7 +81,7 @@ class _Outbox:
 
 
 class ThreadWorker:
-    """A ``seams.Worker`` with one thread that runs jobs in order. The first job starts the thread."""
+    """A ``seams.Worker`` with one thread that runs jobs in order. The first job starts it."""
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop, outbox: _Outbox) -> None:
         self._loop = loop
@@ -111,7 +111,7 @@ class ThreadWorker:
         return future
 
     def run_short(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Run ``job`` on the event loop if the worker is idle, otherwise queue it as ``run`` does."""
+        """Run ``job`` on the event loop if the worker is idle, otherwise queue it like ``run``."""
         if self._unsettled or self._closed:
             return self.run(job)
         future: asyncio.Future[T] = self._loop.create_future()
@@ -169,7 +169,7 @@ class ThreadWorker:
 
 
 class ThreadWorkers:
-    """Creates and tracks thread workers, as a ``seams.WorkerFactory``. Create it on the event loop."""
+    """Creates and tracks thread workers, as a ``seams.WorkerFactory``. Event loop only."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

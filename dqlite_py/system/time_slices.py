@@ -21,8 +21,7 @@ from typing import Final
 from dqlite_py.loop.throttle import THROTTLE
 
 SLICE_S: Final = 0.004
-"""A job that has used one full slice counts as long, and competes for the few slots of long jobs.
-"""
+"""A job that has used one full slice is long, and competes for the few slots of long jobs."""
 LEASE_S: Final = 0.05
 """A job that reports no progress for this long is waiting for I/O, and loses its slot."""
 MAX_SHORT_JOBS: Final = 4
@@ -70,7 +69,7 @@ class RoundRobin:
         return self.assign(now_s)
 
     def remove(self, job: Job, now_s: float) -> list[Job]:
-        """Release the slot of a running job, if it still has one, and assign it to a waiting job."""
+        """Release the slot of a running job, if it has one, and assign it to a waiting job."""
         self.running.pop(job, None)
         return self.assign(now_s) if self.waiting else []
 
@@ -129,7 +128,7 @@ class Scheduler:
         self._long = RoundRobin(long_places)
 
     def wait(self, job: Job) -> None:
-        """Block until the job has a new time slice. A job that needs a second slice counts as long."""
+        """Block until the job has a new time slice. From its second slice, a job is long."""
         with self._lock:
             now_s = monotonic()
             self._charge(job, now_s)
@@ -160,7 +159,7 @@ class Scheduler:
                     return
 
     def _charge(self, job: Job, now_s: float) -> None:
-        """Replace the prepaid pause with the pause for the CPU time that the slice actually used."""
+        """Replace the prepaid pause with the pause for the CPU time that the slice used."""
         if job.cpu_s is not None:
             places = self._long if job.is_long else self._short
             places.charge(job, thread_time() - job.cpu_s, now_s)
@@ -195,9 +194,7 @@ _THREAD: Final = _ThreadState()
 
 
 def enroll_thread() -> None:
-    """Allow ``wait_for_slice`` to suspend this thread, which must call ``release_slice`` after each
-    job.
-    """
+    """Allow ``wait_for_slice`` to suspend this thread, which must release each job's slice."""
     _THREAD.may_sleep = True
 
 

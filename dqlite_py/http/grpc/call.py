@@ -70,9 +70,7 @@ MESSAGE_BYTES = 64  # memory per queued message, besides its content
 
 @dataclass(frozen=True, slots=True)
 class CallHead:
-    """The parsed request headers of a gRPC call: its method and context, or the error that rejects
-    it.
-    """
+    """A gRPC call's parsed headers: its method and context, or the error that rejects it."""
 
     call: Call
     method: Method | None = None  # None if the call is rejected
@@ -269,9 +267,7 @@ class GrpcCall(ABC):
         return 0 if self._assembler is None else self._assembler.held_bytes
 
     def _messages(self, data: bytes) -> list[bytes] | None:
-        """Return the messages that ``data`` completes, or None if it was invalid and the call
-        failed.
-        """
+        """Return the messages that ``data`` completes, or None if it made the call fail."""
         assembler = self._assembler
         if assembler is None:
             most_bytes = self._service.limits.max_message_bytes
@@ -299,9 +295,7 @@ class GrpcCall(ABC):
         return True
 
     def give_way(self) -> None:
-        """Fail the call with RESOURCE_EXHAUSTED, because the budget for incomplete requests is used
-        up.
-        """
+        """Fail the call with RESOURCE_EXHAUSTED, because the memory budget is used up."""
         self.refuse(Refused(Code.RESOURCE_EXHAUSTED, TOO_MUCH))
 
     def _decode(self, message: bytes) -> Any:
@@ -318,7 +312,7 @@ class GrpcCall(ABC):
     # --- the handler ---
 
     def _start(self, request: Any) -> None:
-        """Schedule the handler of a streaming call, with its request or its iterator of requests."""
+        """Schedule the handler of a streaming call, with its request or its request iterator."""
         self._host.owner.portions.do(self._host.asker, partial(self._start_task, request))
 
     def _start_task(self, request: Any) -> None:
@@ -357,9 +351,7 @@ class GrpcCall(ABC):
             self._send_status(told.code, told.text)
 
     def _failed(self, error: Exception) -> None:
-        """End the call with the status that the ``CallObserver`` chooses for the handler's
-        exception.
-        """
+        """End the call with the status to which the ``CallObserver`` maps a handler's error."""
         refusal = self._service.calls.refusal(self._method.path, error)
         self._send_status(refusal.code, refusal.text)
 
@@ -439,7 +431,7 @@ class GrpcCall(ABC):
         self._close(Code.OK)
 
     def _send_status(self, code: Code, text: str) -> None:
-        """End the call with trailers. If nothing was sent yet, they form a trailers-only response."""
+        """End the call with trailers. If nothing was sent yet, it is a trailers-only response."""
         if self.ended:
             return
         fields = [] if self._headers_sent else list(RESPONSE_HEAD)
@@ -477,7 +469,7 @@ def _prefix(size_bytes: int) -> bytes:
 
 
 class RefusedCall(GrpcCall):
-    """A call that is rejected on its headers, such as one to an unknown method. It has no handler."""
+    """A call rejected on its headers, such as one to an unknown method. It has no handler."""
 
     __slots__ = ()
 
@@ -564,7 +556,7 @@ class UnaryCall(OneRequestCall):
         self.follow(work)
 
     def follow(self, work: Awaitable[Any]) -> None:
-        """Send the result of ``work``, the promise or coroutine of a handler, once it is available."""
+        """Send the result of ``work``, the promise or coroutine of a handler, once it is ready."""
         owner = self._host.owner
         if isinstance(work, Answer):
             if work.done():
@@ -592,7 +584,7 @@ class UnaryCall(OneRequestCall):
             self._failed(error)
 
     async def _serve(self, request: Any) -> None:
-        """Await a handler that has already been called; ``request`` is the awaitable it returned."""
+        """Await a handler that was already called; ``request`` is the awaitable it returned."""
         response = await request
         if type(response) is Flowing:
             await self._flow(response)
@@ -651,7 +643,7 @@ class BidiCall(GrpcCall):
             self._start(self._requests())
 
     def body(self, data: bytes, *, ended: bool) -> None:
-        """Queue the received messages. The flow-control window reopens as the handler reads them."""
+        """Queue received messages. The flow-control window reopens as the handler reads them."""
         if self.ended:
             return
         messages = self._messages(data)

@@ -65,7 +65,7 @@ class Ended(NamedTuple):
 
 
 def _opening(block: bytes) -> Struct:
-    """Return a Struct for a HEADERS frame with ``block``, a DATA frame header and a message prefix."""
+    """Return a Struct for HEADERS with ``block``, a DATA frame header and a message prefix."""
     return Struct(f"{_HEAD}{len(block)}s{_HEAD[1:]}{_PREFIX}")
 
 
@@ -157,8 +157,7 @@ class Exchange:
             self._send_piece(data)
 
     def repeat(self, path: str, metadata: Metadata, message: bytes) -> bytes:
-        """Fast path: return the encoded unary call if its method and metadata equal the last
-        call's.
+        """Fast path: return the encoded unary call if its headers equal the last call's.
 
         Returns empty bytes if they differ or the request does not fit one frame and the windows.
         Pass the received bytes to ``decode_repeated_response``, and to ``feed`` if that returns
@@ -185,9 +184,7 @@ class Exchange:
         return head + message
 
     def repeated(self, data: bytes) -> bytes | None:
-        """Return the response message of a repeated call, or None unless ``data`` is exactly that
-        response.
-        """
+        """Return a repeated call's response if ``data`` is exactly that response, else None."""
         answer = None if self._usual is None else self._message_of(data, self._usual)
         if answer is None:
             self._open()
@@ -196,7 +193,7 @@ class Exchange:
 
     @property
     def is_greeted(self) -> bool:
-        """Whether the server's first SETTINGS frame has arrived, which shows that it is responsive."""
+        """Whether the server's first SETTINGS frame has arrived, which shows it is responsive."""
         return self._framer.settled
 
     def cancel(self) -> None:
@@ -228,8 +225,7 @@ class Exchange:
             self._fail(Code.UNAVAILABLE, f"{NO_GRPC}: {error}")
 
     def _take_whole(self, data: bytes, usual: Ended) -> bool:
-        """Accept a complete response that matches the template without parsing frames; return
-        success.
+        """Accept a response that matches the template without parsing it; return success.
 
         When client and server alternate on a CPU, their code is rarely in the CPU caches, so each
         skipped step saves much more than a microbenchmark suggests.
@@ -246,9 +242,7 @@ class Exchange:
         return True
 
     def _message_of(self, data: bytes, usual: Ended) -> bytes | None:
-        """Return the message if ``data`` is one complete response with the template's header
-        blocks.
-        """
+        """Return the message if ``data`` is one complete response that matches the template."""
         headers, trailers, _, opening, ending = usual
         stream_id, known = self._stream_id, self._decoder.known
         begins, ends = opening.size, len(data) - ending.size
@@ -327,7 +321,7 @@ class Exchange:
             self._end(status, f"the server gave the call up ({code})")
 
     def on_settings(self, payload: bytes) -> None:
-        """Apply the server's window size and header table size, and acknowledge the SETTINGS frame."""
+        """Apply the server's window and header table sizes, and acknowledge the SETTINGS frame."""
         for identifier, value in settings.parse(payload):
             if identifier == settings.INITIAL_WINDOW_SIZE:
                 self._stream_window += value - self._first_window

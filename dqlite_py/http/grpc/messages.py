@@ -27,8 +27,7 @@ class InPieces(list[bytes]):
 
 
 class Flowing(NamedTuple):
-    """An encoded message that is too large to hold in memory: its size and a generator of its
-    parts.
+    """An encoded message too large for memory: its size and a generator of its parts.
 
     The next part is requested when the client has received most of the previous ones.
     """

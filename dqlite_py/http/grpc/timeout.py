@@ -17,7 +17,7 @@ _UNIT_S = {
 
 
 def seconds(value: bytes) -> float:
-    """Return the value of a ``grpc-timeout`` header in seconds; raise GrpcError if it is malformed."""
+    """Return a ``grpc-timeout`` header value in seconds; raise GrpcError if it is malformed."""
     unit_s = _UNIT_S.get(value[-1]) if value else None
     digits = value[:-1]
     if unit_s is None or not 1 <= len(digits) <= MAX_DIGITS or not digits.isdigit():

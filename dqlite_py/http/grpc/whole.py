@@ -25,8 +25,7 @@ _LAST: Final = frames.END_HEADERS | frames.END_STREAM
 def answer(
     host: Host, service: GrpcService, data: bytes, now_s: float, write: Callable[[bytes], object]
 ) -> bool:
-    """Serve ``data`` if it is a fast-path call; return False if the connection must parse it
-    instead.
+    """Serve ``data`` if it is a fast-path call; return False if it needs the general path.
 
     The response goes to ``write`` immediately, unless the method returns an awaitable. In that case
     a stream is opened, and the response follows on the general path.

@@ -62,9 +62,7 @@ class Receiver(Protocol):
         """
 
     def reset(self, stream: Stream, code: int) -> None:
-        """Called when a stream is reset by the peer, by a protocol error or by the end of the
-        connection.
-        """
+        """Called when a stream is reset by the peer, a protocol error or a disconnect."""
 
     def pong(self, payload: bytes) -> None:
         """Called when the peer acknowledges a PING frame."""
@@ -135,7 +133,7 @@ class Connection:
         return self._framer.settled
 
     def suspect(self, now_s: float) -> bool:
-        """Return whether the peer is using up a flood limit, and should get less processing time."""
+        """Return whether the peer is using up a flood limit and gets less processing time."""
         self.strained -= {one for one in self.strained if not one.is_strained(now_s)}
         return bool(self.strained)
 
@@ -174,7 +172,7 @@ class Connection:
         self.sender.part(stream, pieces)
 
     def respond(self, stream: Stream, head: bytes, payload: bytes, trailers: bytes) -> None:
-        """Send a complete response. The blocks ``head`` and ``trailers`` may come from any encoder."""
+        """Send a complete response. ``head`` and ``trailers`` may come from any encoder."""
         if self.encoder.update_due:
             head = self.encoder.ready(head)
         self.sender.whole(stream, head, payload, trailers)
@@ -209,9 +207,7 @@ class Connection:
         self.sender.control(frames.rst_stream(stream.id, code))
 
     def expire(self, stream: Stream) -> None:
-        """Record that a stream's deadline has passed, so the peer's reset of it is not counted as
-        abuse.
-        """
+        """Record that a stream's deadline has passed, so that the peer's reset is not abuse."""
         self._past.expire(stream.id)
 
     def pump(self) -> None:
@@ -238,7 +234,7 @@ class Connection:
         self.sender.control(frames.goaway(frames.STREAM_ID_MASK, ErrorCode.NO_ERROR, b""))
 
     def leave(self) -> None:
-        """Send the final GOAWAY: existing streams are served, later ones are refused. Idempotent."""
+        """Send the final GOAWAY: open streams are served, later ones are refused. Idempotent."""
         if self.refusing:
             return  # the last stream id of GOAWAY must not grow (RFC 9113 section 6.8)
         self._refuse_after = self.last_stream_id
@@ -296,7 +292,7 @@ class Connection:
         return head, stream_id, body_at
 
     def open_whole(self, head: RequestHead, stream_id: int, counted: int, now_s: float) -> Stream:
-        """Open the stream for a complete request that ``match_fast_path_request`` has recognized."""
+        """Open the stream for a complete request that ``match_fast_path_request`` recognized."""
         self._took_whole(stream_id, counted, now_s)
         stream = Stream(stream_id, head, now_s, 0, self.sender.initial_window)
         stream.ended_there = True
@@ -304,8 +300,7 @@ class Connection:
         return stream
 
     def answers_whole(self, stream_id: int, counted: int, answer_bytes: int, now_s: float) -> bool:
-        """Account for a fast-path request and its one-frame response, which the caller writes
-        itself.
+        """Account for a fast-path request and its one-frame response, which the caller writes.
 
         Returns False, and changes nothing, if the response cannot be sent immediately.
         """
@@ -324,9 +319,7 @@ class Connection:
     # --- frames from the parser (``FrameReceiver``) -----------------------------------------------
 
     def on_data(self, stream_id: int, data: bytes, *, counted: int, ended: bool) -> None:
-        """Check a DATA frame against flow control and content-length, and pass it to the stream's
-        handler.
-        """
+        """Check a DATA frame against flow control and content-length, and deliver it."""
         self._window -= counted
         if self._window < 0:
             raise ConnectionBroken(ErrorCode.FLOW_CONTROL_ERROR, "more data than the window")
@@ -414,9 +407,7 @@ class Connection:
             self._receiver.reset(stream, code)
 
     def _is_old(self, stream: Stream | None) -> bool:
-        """Return whether a stream has been open long enough that its reset is not a rapid-reset
-        attack.
-        """
+        """Return whether a stream is too old for its reset to be a rapid-reset attack."""
         return stream is not None and self.now_s - stream.began_s >= self._limits.old_stream_s
 
     def on_settings(self, payload: bytes) -> None:
@@ -446,7 +437,7 @@ class Connection:
         self.sender.control(frames.ping(payload, acknowledges=True))
 
     def on_goaway(self, code: int) -> None:
-        """Count a GOAWAY frame. The client's streams are still served, and it closes when they end."""
+        """Count a GOAWAY frame. The client's streams are still served until it closes."""
         self._idle_frames.charge(self.now_s)
 
     def on_window_update(self, stream_id: int, increment: int) -> None:
@@ -543,7 +534,7 @@ class Connection:
             self._leave(stream)
 
     def _leave(self, stream: Stream) -> None:
-        """Remove a stream whose response has been sent. If the client is still sending, reset it."""
+        """Remove a stream whose response has been sent. Reset it if the client still sends."""
         if not stream.ended_here or self.streams.pop(stream.id, None) is None:
             return
         stream.call = None
@@ -559,7 +550,7 @@ class Connection:
 
 
 class PastStreams:
-    """The most recent ids of streams that this side reset, that expired, or that the peer skipped."""
+    """Recent ids of streams that this side reset, that expired, or that the peer skipped."""
 
     __slots__ = ("_expired", "_gaps", "_resets")
 
@@ -587,9 +578,7 @@ class PastStreams:
             self._resets.popitem(last=False)
 
     def was_reset(self, stream_id: int) -> bool:
-        """Return whether this side reset the stream, so that frames in flight may still arrive for
-        it.
-        """
+        """Return whether this side reset the stream, so frames may still be in flight."""
         return stream_id in self._resets
 
     def expire(self, stream_id: int) -> None:

@@ -14,7 +14,7 @@ from dqlite_py.http.h2.settings import H2Limits
 
 
 class FrameReceiver(Protocol):
-    """Receives well-formed frames in order. Methods may raise H2StreamError and H2ConnectionError."""
+    """Receives well-formed frames in order. May raise H2StreamError or H2ConnectionError."""
 
     def on_data(self, stream_id: int, data: bytes, *, counted: int, ended: bool) -> None:
         """Process a DATA frame.
@@ -28,7 +28,7 @@ class FrameReceiver(Protocol):
         """Process a complete header block: a HEADERS frame joined with its CONTINUATION frames."""
 
     def on_priority(self, stream_id: int, depends_on: int) -> None:
-        """Process a PRIORITY frame, of which only the format was checked (RFC 9113 section 5.3.2)."""
+        """Process a PRIORITY frame, checked only for its format (RFC 9113 section 5.3.2)."""
 
     def on_reset(self, stream_id: int, code: int) -> None:
         """Process an RST_STREAM frame."""
@@ -46,7 +46,7 @@ class FrameReceiver(Protocol):
         """Process a WINDOW_UPDATE frame; stream 0 means the connection."""
 
     def on_nothing(self) -> None:
-        """Called for a SETTINGS acknowledgement or a frame of unknown type (RFC 9113 section 5.5)."""
+        """Called for a SETTINGS ACK or a frame of unknown type (RFC 9113 section 5.5)."""
 
     def on_broken_stream(self, broken: StreamBroken) -> None:
         """Handle a stream error that the parser or another method of this receiver raised."""
@@ -147,9 +147,7 @@ class Framer:
         self.mid_frame = bool(self._rest) or self._block is not None
 
     def _check_preface(self, data: bytes) -> bool:
-        """Return whether the preface is complete; raise H2ConnectionError if the bytes differ from
-        it.
-        """
+        """Return whether the preface is complete; raise H2ConnectionError if it is wrong."""
         known = min(len(data), len(frames.PREFACE))
         if data[:known] != frames.PREFACE[:known]:
             raise ConnectionBroken(ErrorCode.PROTOCOL_ERROR, "not an HTTP/2 connection preface")

@@ -292,7 +292,7 @@ class HeaderDecoder:
 
 
 def _encoded_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
-    """Encode ``value`` with ``pattern`` in the high bits of the first byte (RFC 7541 section 5.1)."""
+    """Encode ``value`` with ``pattern`` in the first byte's high bits (RFC 7541 section 5.1)."""
     prefix_max = (1 << prefix_bits) - 1
     if value < prefix_max:
         return bytes([pattern | value])

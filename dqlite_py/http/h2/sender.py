@@ -66,9 +66,7 @@ class Stream:
         self.queue.append(piece)
 
     def check_length(self, *, ended: bool) -> None:
-        """Raise H2StreamError if the body's length contradicts content-length (RFC 9113 section
-        8.1.1).
-        """
+        """Raise H2StreamError if the body contradicts content-length (RFC 9113, 8.1.1)."""
         promised = self.head.content_length
         if promised is None:
             return
@@ -154,9 +152,7 @@ class Sender:
             self._emit_block(stream, block, end=end)
 
     def data(self, stream: Stream, payload: bytes, *, end: bool) -> None:
-        """Send body bytes, or queue them if flow control or the output buffer does not allow that
-        now.
-        """
+        """Send body bytes, or queue them while the window or the output buffer is full."""
         length = len(payload)
         if not length:
             self._empty(stream, end=end)
@@ -237,7 +233,7 @@ class Sender:
             self.untaken_bytes += length
 
     def part(self, stream: Stream, pieces: Iterable[bytes]) -> None:
-        """Send a part of a lazily produced body. While queued, it counts toward the unary backlog."""
+        """Send a part of a lazily produced body. While queued, it counts as unary backlog."""
         for piece in pieces:
             self.data(stream, piece, end=False)
         if stream.queue:
@@ -245,7 +241,7 @@ class Sender:
             self._untaken[stream] = stream.queued_bytes
 
     def pump(self) -> dict[int, Stream]:
-        """Send as much queued data as possible now; return the streams that made progress, by id."""
+        """Send as much queued data as possible; return the streams that made progress, by id."""
         served: dict[int, Stream] = {}
         waiting = self.waiting
         while waiting and self.can_pump:
@@ -258,7 +254,7 @@ class Sender:
 
     @property
     def can_pump(self) -> bool:
-        """Whether a stream has queued data that flow control and the output buffer allow to send."""
+        """Whether flow control and the output buffer allow sending some queued data."""
         return (
             bool(self.waiting)
             and self.room
@@ -289,7 +285,7 @@ class Sender:
             self._schedule(stream)
 
     def resize_windows(self, initial_bytes: int, streams: Iterable[Stream]) -> None:
-        """Adjust every stream's send window to a new initial window size (RFC 9113 section 6.9.2)."""
+        """Adjust all streams' send windows to a new initial size (RFC 9113 section 6.9.2)."""
         difference = initial_bytes - self.initial_window
         if not difference:
             return

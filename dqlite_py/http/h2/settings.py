@@ -22,7 +22,7 @@ SMALL_HEAD_BYTES = 2_048  # smaller heads are bounded by the limit on streams al
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """The parameters of a token bucket: ``burst`` events at once, and ``per_s`` events/s sustained."""
+    """A token bucket's parameters: ``burst`` events at once, and ``per_s`` events/s sustained."""
 
     burst: int
     per_s: float
@@ -117,9 +117,7 @@ class Guard:
                 raise ConnectionBroken(ErrorCode.ENHANCE_YOUR_CALM, f"too many {self._what}")
 
     def is_strained(self, now_s: float) -> bool:
-        """Refill the bucket for the elapsed time, and return whether it is still below the
-        threshold.
-        """
+        """Refill the bucket for the elapsed time, and return whether it is still low."""
         if self.left < self.strained_at:
             earned = max(0.0, now_s - self._since_s) * self._rate.per_s
             self.left = min(self.most, self.left + earned)

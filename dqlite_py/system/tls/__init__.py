@@ -1,1 +1,1 @@
-"""TLS support: contexts that reload their files, certificate parsing, expiry and self-signed pairs."""
+"""TLS: reloading contexts, certificate parsing, expiry and self-signed pairs."""

@@ -14,13 +14,12 @@ PROBE_TIMEOUT_S = 5.0
 AUTHORITY_PATH = "/cacerts"
 AUTHORITY_MAX_BYTES = 1 << 20
 PROBE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
-"""The HTTP/2 preface and SETTINGS frame (RFC 9113 section 3.4), to which any gRPC server responds.
-"""
+"""The HTTP/2 preface and SETTINGS frame (RFC 9113 section 3.4), a probe for gRPC servers."""
 _FLIGHTS_MAX = 10  # more round trips than any handshake needs
 
 
 class NotTrusted(Exception):
-    """The TLS handshake with a server failed or its CA is unknown; the one-line message says why."""
+    """The TLS handshake with a server failed or its CA is unknown; the message says why."""
 
 
 def find_authority(files: TlsFiles) -> bytes:
@@ -87,8 +86,7 @@ def _vouches(bundle: bytes, files: TlsFiles) -> bool:
 
 
 def unfit_for(host: str, files: TlsFiles) -> str:
-    """Return why no client of ``host`` could accept the certificate of ``files``, or "" if one
-    could.
+    """Return why no client of ``host`` could accept the certificate of ``files``, or "".
 
     This checks the names, validity period and key usage, but not the issuer. Raises StartRefused
     naming an unusable file.
@@ -103,7 +101,7 @@ def unfit_for(host: str, files: TlsFiles) -> str:
 
 
 def _objection(files: TlsFiles, dialling: ssl.SSLContext, host: str | None = None) -> str:
-    """Run an in-memory handshake; return why the client rejects the certificate, or "" on success."""
+    """Run an in-memory handshake; return why the client rejects the certificate, or ""."""
     listening = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     load_pair(listening, files.certificate, files.key)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()

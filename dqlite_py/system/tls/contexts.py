@@ -206,7 +206,7 @@ class Allowed:
 
 
 def _names(kind: str, name: str, host: str) -> bool:
-    """Return whether a subject alternative name matches ``host`` (RFC 6125 section 6.4, as in Go)."""
+    """Return whether an alternative name matches ``host`` (RFC 6125 section 6.4, as in Go)."""
     if kind == "IP Address":
         try:
             return _address(name) == _address(host)
@@ -239,9 +239,7 @@ _DER = 2  # _ssl.ENCODING_DER
 
 
 def read_lists(path: str) -> list[der.RevocationList]:
-    """Return the revocation lists in a file; raise ValueError naming the file if it has no valid
-    one.
-    """
+    """Return the revocation lists in a file; raise ValueError if it has no valid one."""
     try:
         return [der.read_revocation_list(one.der) for one in pem.choose(path, pem.REVOCATION_LIST)]
     except ValueError as error:
@@ -268,9 +266,7 @@ class Revocations:
         return frozenset[int]().union(*(one.serials for one in read_lists(self._path)))
 
     def name(self, certificates: Iterable[bytes]) -> bool:
-        """Return whether any of these DER certificates is revoked, reloading the file if it
-        changed.
-        """
+        """Return whether any of these DER certificates is revoked in the current file."""
         found = stamp((self._path,))
         if found != self._seen:
             self._seen = found
@@ -299,7 +295,7 @@ def shown(connection: ssl.SSLObject) -> list[bytes]:
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """The paths of one side's TLS files, in any format that ``pem`` reads. Empty means not given."""
+    """The paths of one side's TLS files, in any format that ``pem`` reads. Each may be empty."""
 
     certificate: str = ""  # this side's, followed by its intermediates
     key: str = ""  # of ``certificate``, not encrypted
@@ -503,7 +499,7 @@ class _TrackedObject(ssl.SSLObject):
 
 
 class _ReportingObject(_TrackedObject):
-    """The server-side TLS state of a connection. It reports failures to the monitor and the client."""
+    """The server-side TLS state of a connection. Reports failures to monitor and client."""
 
     incoming: ssl.MemoryBIO
     outgoing: ssl.MemoryBIO
@@ -547,9 +543,7 @@ class _ReportingObject(_TrackedObject):
             refusals.over(self)
 
     def _is_diverted(self, responder: Responder, refusals: Refusals | None) -> bool:
-        """Return whether the input so far belongs to the responder, and respond once it is
-        complete.
-        """
+        """Return whether the input so far belongs to the responder; respond if complete."""
         received = self.incoming.read()
         if not responder.prefix.startswith(received[: len(responder.prefix)]):
             self.responder = None
@@ -584,10 +578,10 @@ def _require_admitted(connection: ssl.SSLObject) -> None:
 
 
 class _CheckingObject(_TrackedObject):
-    """The client-side TLS state of a connection, which also checks the allowlist and revocations."""
+    """The client-side TLS state of a connection, with allowlist and revocation checks."""
 
     def do_handshake(self) -> None:
-        """Continue the handshake, and raise ssl.SSLError if the server is revoked or not allowed."""
+        """Continue the handshake; raise ssl.SSLError if the server is revoked or not allowed."""
         super().do_handshake()
         _require_admitted(self)
 

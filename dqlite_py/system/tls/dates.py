@@ -24,7 +24,7 @@ SERVER, CLIENT, AUTHORITY, REVOCATIONS = "server", "client", "authority", "revoc
 
 
 class Watched(NamedTuple):
-    """A TLS file to monitor. ``port`` is ``client`` or ``peer``, and ``kind`` is the file's role."""
+    """A TLS file to monitor. ``port`` is ``client`` or ``peer``; ``kind`` is the file's role."""
 
     port: str
     kind: str
@@ -93,9 +93,7 @@ class CertificateDates:
         return [one for file in self.files for one in self._found.get(file, ())]
 
     def troubles(self) -> list[tuple[Dated, str]]:
-        """Return the certificates and revocation lists that need attention, each once with its
-        problem.
-        """
+        """Return the certificates and revocation lists that have a problem, and describe it."""
         now_s = self._wall_s()
         every = {(one.path, one.name): (one, one.trouble(now_s)) for one in self.found()}
         return [(one, trouble) for one, trouble in every.values() if trouble]

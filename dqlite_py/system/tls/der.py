@@ -34,7 +34,7 @@ class Element(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """The fields of a certificate. ``name`` is for display: the common name, or another attribute."""
+    """The fields of a certificate. ``name`` is for display: normally the common name."""
 
     name: str
     subject: bytes
@@ -85,9 +85,7 @@ def first(data: bytes) -> Element:
 
 
 def parts(data: bytes) -> list[Element]:
-    """Return the elements of the SEQUENCE at the start of ``data``; raise ValueError if it is not
-    one.
-    """
+    """Return the elements of the SEQUENCE at the start of ``data``; raise ValueError otherwise."""
     sequence = first(data)
     if sequence.tag != SEQUENCE:
         raise ValueError("it is not what it is said to be")
@@ -95,9 +93,7 @@ def parts(data: bytes) -> list[Element]:
 
 
 def _signed(der: bytes) -> list[Element]:
-    """Return the fields of the signed part (the "TBS" structure) of a certificate or revocation
-    list.
-    """
+    """Return the fields of the signed ("TBS") part of a certificate or revocation list."""
     return parts(first(first(der).content).whole)
 
 

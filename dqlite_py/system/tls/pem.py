@@ -155,7 +155,7 @@ def certificates(path: str) -> list[Block]:
 
 
 def private_key(path: str) -> Block:
-    """Return the first private key in a file; raise ValueError if there is none or it is encrypted."""
+    """Return the first private key in a file; raise ValueError if missing or encrypted."""
     key = choose(path, KEY)[0]
     if key.is_encrypted:
         raise ValueError(f"{path} is encrypted; a server needs a key without passphrase")
@@ -202,9 +202,7 @@ Stamp = tuple[tuple[int, ...] | None, ...]
 
 
 def stamp(paths: Iterable[str]) -> Stamp:
-    """Return a fingerprint of each file's metadata that changes with the file; None if it is
-    missing.
-    """
+    """Return a fingerprint of each file's metadata to detect changes; None if it is missing."""
     found: list[tuple[int, ...] | None] = []
     for path in paths:
         try:
