@@ -13,7 +13,7 @@ from dqlite_py import sqltext
 from dqlite_py.cli.sql_script import Sql
 from dqlite_py.client import Connection
 from dqlite_py.client.rows import CHANGES
-from dqlite_py.client.scripts import BATCH_STATEMENTS
+from dqlite_py.client.scripts import BATCH_STATEMENTS, execute_changes
 
 BATCH_CHARACTERS: Final = 128 << 10
 _RETURNING: Final = re.compile("returning", re.IGNORECASE)
@@ -37,7 +37,7 @@ class Batch:
         """Run the statements with the effect of running each by itself, until one fails."""
         connection.set_trace_callback(self._started.append)
         try:
-            connection.run(connection.session.execute_changes(self.texts))
+            connection.run(execute_changes(connection.session, self.texts))
         finally:
             connection.set_trace_callback(None)
 

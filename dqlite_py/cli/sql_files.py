@@ -24,12 +24,12 @@ from dqlite_py.cli.sql_shell import KEYSPACE, Shell
 from dqlite_py.client import (
     Connection,
     Error,
+    backup,
     databases,
-    statements,
 )
 from dqlite_py.client import dump as dumps
-from dqlite_py.client.statements import quoted
 from dqlite_py.client.wire import finish
+from dqlite_py.sqltext import quoted, verb
 from dqlite_py.system.disk import atomic_write
 from dqlite_py.system.escaping import escape_controls
 
@@ -67,9 +67,9 @@ def back_up(shell: Shell, path: str) -> None:
                 file.write(piece)
                 bar.update(len(piece))
 
-            finish(databases.copy(shell.servers, name, write))
+            finish(backup.copy(shell.servers, name, write))
             file.flush()
-            databases.take_over(partial)
+            backup.take_over(partial)
     except OSError as error:
         raise click.ClickException(f"{path} can not be written: {error.strerror}") from None
 
@@ -84,7 +84,8 @@ def dump(shell: Shell, *tables: str) -> None:
     is_one_table = len(tables) == 1 and "%" not in tables[0]
     # Only a copy shows the real tables of etcd's keyspace.
     if (is_one_table or shell.connection.in_transaction) and shell.database != KEYSPACE:
-        shell.print_lines(dumps.statements(dumps.through(shell.connection), tables, whole=True))
+        query = dumps.through(shell.connection.session, shell.connection.run)
+        shell.print_lines(dumps.statements(query, tables, whole=True))
         return
     with scratch.folder(size_bytes=_size_bytes(shell)) as directory:
         path = os.path.join(directory, "copy.sqlite")
@@ -133,13 +134,13 @@ def read(shell: Shell, path: str) -> None:
             except Error as error:
                 raise click.ClickException(f"{path}: {error}") from None
             return
-        decides = any(statements.verb(text) in TRANSACTIONS for _, text in whole(file))
+        decides = any(verb(text) in TRANSACTIONS for _, text in whole(file))
     if connection.in_transaction:
         connection.commit()
     with open(path, encoding=encoding) as file:
         try:
             for number, text in batched(whole(file)):
-                what = statements.verb(text.texts[0] if isinstance(text, Batch) else text)
+                what = verb(text.texts[0] if isinstance(text, Batch) else text)
                 if not (decides or connection.in_transaction or what in {"", "PRAGMA"}):
                     connection.execute("BEGIN")
                 if what:

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import click
 
+from dqlite_py import sqltext
 from dqlite_py.cli.endpoints import Target
 from dqlite_py.cli.sql_batches import Batch
 from dqlite_py.cli.sql_output import Row, Style
@@ -23,7 +24,6 @@ from dqlite_py.client import (
     Error,
     OperationalError,
     databases,
-    statements,
 )
 from dqlite_py.client.exceptions import is_of_no_database
 from dqlite_py.client.servers import Servers
@@ -242,6 +242,6 @@ class Shell:
         if text.lstrip().startswith("."):
             command(self, text.strip())
             return
-        for sql in statements.split(text):
-            if statements.verb(sql):
+        for sql in sqltext.split(text):
+            if sqltext.verb(sql):
                 self.run_statement(sql)

@@ -11,6 +11,7 @@ from dqlite_py.client.blob import AsyncBlob
 from dqlite_py.client.connection import ConnectionProperties, CursorState, RowFactory
 from dqlite_py.client.feed import AsyncFeed
 from dqlite_py.client.rows import Rows
+from dqlite_py.client.scripts import execute_script
 from dqlite_py.client.session import Session, Values
 
 T = TypeVar("T")
@@ -137,7 +138,7 @@ class AsyncCursor(CursorState):
 
     async def executescript(self, script: str) -> Self:
         """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
-        await self._run(lambda s: s.execute_script(script))
+        await self._run(lambda s: execute_script(s, script))
         self._show(Rows())
         return self
 

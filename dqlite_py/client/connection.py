@@ -12,11 +12,12 @@ from threading import RLock
 from types import TracebackType
 from typing import Any, Final, Literal, Never, Self, TypeVar
 
-from dqlite_py.client import databases, exceptions, forks
+from dqlite_py.client import backup, exceptions, forks
 from dqlite_py.client.blob import AsyncBlob, Blob
 from dqlite_py.client.feed import AsyncFeed, Feed
 from dqlite_py.client.restore import consistent_copy
 from dqlite_py.client.rows import NO_ROWS, Description, Row, Rows
+from dqlite_py.client.scripts import execute_script
 from dqlite_py.client.session import Session, Values
 from dqlite_py.client.values import shape, without_type
 from dqlite_py.client.wire import finish
@@ -230,7 +231,7 @@ class Connection(ConnectionProperties):
 
         with ExitStack() as stack:
             if self.in_transaction:
-                query = dump.through(self)
+                query = dump.through(self.session, self.run)
             else:
                 query = stack.enter_context(dump.reading(stack.enter_context(self._copied())))
             names = (dump.matching(query, filter) or [""]) if filter else ()
@@ -274,9 +275,9 @@ class Connection(ConnectionProperties):
         with tempfile.NamedTemporaryFile(suffix=".sqlite") as file:
             session = self.session
             name = session.settings.database
-            self.run(databases.copy(session.servers, name, file.write))
+            self.run(backup.copy(session.servers, name, file.write))
             file.flush()
-            databases.take_over(file.name)
+            backup.take_over(file.name)
             yield file.name
 
     def getlimit(self, category: int) -> int:
@@ -509,7 +510,7 @@ class Cursor(CursorState):
     def executescript(self, script: str) -> Self:
         """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
         self._forget()
-        self.connection.run(self._session.execute_script(script))
+        self.connection.run(execute_script(self._session, script))
         self._show(Rows())
         return self
 

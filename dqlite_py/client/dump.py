@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import chain, pairwise, zip_longest
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 import apsw
@@ -20,11 +20,9 @@ import apsw
 from dqlite_py import sqltext
 from dqlite_py.client.exceptions import DatabaseError, DataError, ProgrammingError
 from dqlite_py.client.pragmas import TOO_LARGE
+from dqlite_py.client.session import Session
 from dqlite_py.client.values import Verbatim
 from dqlite_py.sqltext import quoted, token_texts
-
-if TYPE_CHECKING:
-    from dqlite_py.client.connection import Connection
 
 Row = tuple[Any, ...]
 Query = Callable[[str, Row], Iterable[Row]]
@@ -115,13 +113,13 @@ def _add_collation(connection: apsw.Connection, name: str) -> None:
     connection.create_collation(name, lambda left, right: (left > right) - (left < right))
 
 
-def through(connection: Connection) -> Query:
+def through(session: Session, run: Callable[[Any], Any]) -> Query:
     """Return a query function that sees what a session sees, including uncommitted rows."""
 
     def query(sql: str, parameters: Row) -> Iterator[Row]:
         own = tuple(map(Verbatim, parameters))  # the program's adapters must not change them
-        with closing(connection.run(connection.session.execute(sql, own))) as rows:
-            while page := connection.run(rows.take(_PAGE_ROWS)):
+        with closing(run(session.execute(sql, own))) as rows:
+            while page := run(rows.take(_PAGE_ROWS)):
                 yield from page
 
     return query

@@ -9,15 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dqlite_py import inserts, sqltext
 from dqlite_py.client import statements
 from dqlite_py.client.exceptions import INTERRUPTED, Error, TransactionLost
 from dqlite_py.client.rows import CHANGES
-
-if TYPE_CHECKING:
-    from dqlite_py.client.session import Session
+from dqlite_py.client.session import REQUEST_MAX_BYTES, Session
 
 MIN_STATEMENTS = 32  # fewer are not worth the query that checks the foreign keys
 BATCH_STATEMENTS = 1000
@@ -31,13 +29,33 @@ _FOREIGN_KEYS = """SELECT foreign_keys,
     FROM pragma_foreign_keys"""
 
 
+async def execute_script(session: Session, script: str) -> None:
+    """Commit the open transaction, then run the statements of a script atomically.
+
+    A script with BEGIN, COMMIT or SAVEPOINT controls its own transactions. A pragma of the
+    connection takes effect at its position, so it splits the script into separate transactions.
+    """
+    session.check_usable()
+    await session.commit()
+    before, session.autocommit = session.autocommit, True
+    try:
+        await session.guarded(Script(session).run(script))
+    finally:
+        session.autocommit = before
+
+
+async def execute_changes(session: Session, texts: Sequence[str]) -> None:
+    """Run INSERT, UPDATE and DELETE statements until one fails. Requires autocommit mode."""
+    session.check_usable()
+    await session.guarded(Script(session).change_rows(texts))
+
+
 class Script:
     """The runner of one script, on a session that is in autocommit mode."""
 
-    def __init__(self, session: Session, max_characters: int) -> None:
-        """``max_characters`` limits the SQL in one request."""
+    def __init__(self, session: Session) -> None:
         self._session = session
-        self._max_characters = max_characters
+        self._max_characters = REQUEST_MAX_BYTES // 4  # per request; a character has up to 4 bytes
         self._foreign_keys: tuple[Any, ...] | None = None  # the row of _FOREIGN_KEYS
         self._declares_foreign_key = self._declares_deferred = False
 

@@ -36,7 +36,6 @@ from dqlite_py.client.pragmas import ERROR, TOO_LARGE, Kept, asks_connection, ch
 from dqlite_py.client.repeated import Repeated
 from dqlite_py.client.restore import upload
 from dqlite_py.client.rows import CHANGES, Rows, of_result
-from dqlite_py.client.scripts import Script
 from dqlite_py.client.servers import Effect, Servers
 from dqlite_py.client.settings import BY_LEVEL, Consistency, Settings
 from dqlite_py.client.transaction import Reads, Request, Transaction
@@ -163,7 +162,7 @@ class Session:
             await CONTROL[verb](self)
             return Rows()
         if self.closed or self._transaction is not None:
-            self._check_usable()
+            self.check_usable()
         if verb == "PRAGMA":
             told = self.kept.pragma(sql, in_transaction=self.in_transaction)
             if told is not None:
@@ -175,12 +174,12 @@ class Session:
             wanted = self.consistency if consistency is None else Consistency.parse(consistency)
             return await self._query(statement, wanted)
         if verb in SAVEPOINTS:
-            return of_result(await self._guarded(self._run_savepoint(statement)), verb)
+            return of_result(await self.guarded(self._run_savepoint(statement)), verb)
         if not reads:
             self.kept.check_writes()
-        return of_result(await self._guarded(self._run(verb, [statement])), verb)
+        return of_result(await self.guarded(self._run(verb, [statement])), verb)
 
-    async def _guarded(self, operation: Awaitable[T]) -> T:
+    async def guarded(self, operation: Awaitable[T]) -> T:
         """Await an operation, and abort the open transaction if the operation is interrupted.
 
         Any exception other than the driver's own is an interruption: a cancellation, or whatever a
@@ -202,7 +201,7 @@ class Session:
 
     async def execute_many(self, sql: str, runs: Iterable[Values]) -> Rows:
         """Run one statement for each parameter set in ``runs``, atomically and in few requests."""
-        self._check_usable()
+        self.check_usable()
         verb = sqltext.verb(sql)
         if verb in CONTROL or verb in SAVEPOINTS or statements.reads(sql):
             raise ProgrammingError("executemany() is for statements that write")
@@ -210,28 +209,9 @@ class Session:
         pieces = list(_pieces(sql, runs))
         if not pieces:
             return Rows(changed=0)
-        rows = of_result(await self._guarded(self._run(verb, pieces)), verb)
+        rows = of_result(await self.guarded(self._run(verb, pieces)), verb)
         rows.last_insert_rowid = None
         return rows
-
-    async def execute_script(self, script: str) -> None:
-        """Commit the open transaction, then run the statements of a script atomically.
-
-        A script with BEGIN, COMMIT or SAVEPOINT controls its own transactions. A pragma of the
-        connection takes effect at its position, so it splits the script into separate transactions.
-        """
-        self._check_usable()
-        await self.commit()
-        before, self.autocommit = self.autocommit, True
-        try:  # a character has up to 4 bytes
-            await self._guarded(Script(self, REQUEST_MAX_BYTES // 4).run(script))
-        finally:
-            self.autocommit = before
-
-    async def execute_changes(self, texts: Sequence[str]) -> None:
-        """Run INSERT, UPDATE and DELETE statements until one fails. Requires autocommit mode."""
-        self._check_usable()
-        await self._guarded(Script(self, REQUEST_MAX_BYTES // 4).change_rows(texts))
 
     async def execute_at_once(self, texts: Sequence[str]) -> None:
         """Commit statements together in one request, without tracing them."""
@@ -244,7 +224,7 @@ class Session:
 
         The statements before one that fails stay in effect. Their rows are discarded.
         """
-        self._check_usable()
+        self.check_usable()
         assert self._transaction is not None, "the caller has begun one"
         request = self._transaction.batch_of(map(_statement, texts), self.kept.state)
         failure: list[Error] = []
@@ -279,7 +259,7 @@ class Session:
 
     async def write_blob(self, pieces: Iterable[sql_pb2.TransactRequest.WriteBlob]) -> None:
         """Write chunks of a blob. In autocommit mode they share one new transaction."""
-        self._check_usable()
+        self.check_usable()
         self.kept.check_writes()
 
         async def write() -> None:
@@ -287,11 +267,11 @@ class Session:
                 await self._ask(Request(write_blob=piece))
 
         alone = self._transaction is None and self.autocommit
-        await self._guarded(self._in_own_transaction(write) if alone else write())
+        await self.guarded(self._in_own_transaction(write) if alone else write())
 
     async def restore(self, path: str, progress: Callable[[int], Any]) -> None:
         """Replace the database with the file at ``path``, which must not change meanwhile."""
-        self._check_usable()
+        self.check_usable()
         self.kept.check_writes()
         self._keys.renew()  # so that no upload is wasted on a client that servers have evicted
         key, database = await self._new_key(), self.settings.database
@@ -303,7 +283,7 @@ class Session:
         """Run an operation in a transaction that ends with it, whatever the outcome."""
         try:
             await self.begin()
-            result = await self._guarded(operation())
+            result = await self.guarded(operation())
             await self.commit()
         except BaseException:
             await self.rollback()
@@ -315,7 +295,7 @@ class Session:
         if self._transaction is not None:
             text = "cannot start a transaction within a transaction"
             raise OperationalError(text, ERROR, "SQLITE_ERROR")
-        await self._guarded(self._begin())
+        await self.guarded(self._begin())
 
     async def _begin(self, first: Request | None = None) -> None:
         """Begin a transaction, and send its first request with Begin."""
@@ -385,7 +365,7 @@ class Session:
         self._reads = Reads()
         if self._transaction is not None:
             self.trace("COMMIT")
-            await self._guarded(self._commit(self._transaction))
+            await self.guarded(self._commit(self._transaction))
 
     async def _commit(self, transaction: Transaction) -> None:
         try:
@@ -718,7 +698,8 @@ class Session:
         if self.closed:
             raise ProgrammingError(CLOSED)
 
-    def _check_usable(self) -> None:
+    def check_usable(self) -> None:
+        """Raise if the session is closed, or its transaction is lost or awaits a commit retry."""
         self._check_open()
         self._commit_failure = None
         if self._transaction is None:

@@ -10,11 +10,7 @@ from __future__ import annotations
 import re
 
 from dqlite_py.client.exceptions import OperationalError, ProgrammingError
-from dqlite_py.sqltext import KNOWN_CHARACTERS_MAX as KNOWN_CHARACTERS_MAX
-from dqlite_py.sqltext import QUOTED_OR_COMMENT, READS, remembered, token_texts
-from dqlite_py.sqltext import quoted as quoted
-from dqlite_py.sqltext import split as split
-from dqlite_py.sqltext import verb as verb
+from dqlite_py.sqltext import QUOTED_OR_COMMENT, READS, remembered, split, token_texts, verb
 from dqlite_py.transaction_control import Control, control_of
 
 # The pragmas that change a database. All other pragmas read a value or configure a connection, and

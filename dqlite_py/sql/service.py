@@ -333,7 +333,7 @@ class SqlService:
     def read_encoded(
         self, message: bytes, _call: object = None
     ) -> bytes | Awaitable[pb.QueryResponse]:
-        """The fast path of ``read`` for an encoded request, valid only while authentication is off.
+        """The fast path of ``query_unary`` for an encoded request. Authentication must be off.
 
         A local read that can run immediately returns the encoded response instead of an awaitable.
         """

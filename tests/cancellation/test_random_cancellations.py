@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from dqlite_py.client import blob, session
+from dqlite_py.client import blob, scripts, session
 from jepsen.nodes import released
 from tests.cancellation import steps
 from tests.cancellation.injection import EXPECTED_WARNINGS
@@ -43,7 +43,7 @@ EVERY = [
 
 @pytest.fixture(autouse=True)
 def small_requests(monkeypatch):
-    for module in (session, blob):
+    for module in (session, blob, scripts):
         monkeypatch.setattr(module, "REQUEST_MAX_BYTES", steps.REQUEST_BYTES)
 
 

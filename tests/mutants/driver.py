@@ -9,7 +9,7 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="interrupted-statement-leaves-its-transaction-open",
-        within="Session._guarded",
+        within="Session.guarded",
         old="self._transaction.abort()",
         new="pass",
         slip="the stream is cancelled anyway, so the next statement seems certain to fail",

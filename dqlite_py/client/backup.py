@@ -1,0 +1,57 @@
+"""Backup on the client: download a consistent copy of a database as a SQLite file."""
+
+from __future__ import annotations
+
+import hashlib
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import Any
+
+from dqlite_py.client.exceptions import OperationalError
+from dqlite_py.client.servers import Effect, Servers
+from dqlite_py.client.wire import (
+    BACKUP,
+    CallFailed,
+    Metadata,
+    Stream,
+    Wire,
+)
+from dqlite_py.pb import sql_pb2
+from dqlite_py.sqltext import quoted
+
+
+async def copy(servers: Servers, name: str, write: Callable[[bytes], Any]) -> None:
+    """Download a consistent copy of a database file, and pass each chunk to ``write``.
+
+    Raises OperationalError if the download is cut off or its checksum does not match. The data
+    written so far must then be discarded.
+    """
+    request = sql_pb2.BackupRequest(database=name)
+
+    async def once(wire: Wire, metadata: Metadata, left_s: float) -> tuple[Stream, Any]:
+        del left_s  # a download has no deadline
+        stream = await wire.listen(BACKUP, request, metadata)
+        return stream, await stream.receive()
+
+    stream, response = await servers.reach(once, Effect.NONE)
+    seen, told = hashlib.sha256(), b""
+    while response is not None:
+        seen.update(response.data)
+        write(response.data)
+        told = response.sha256
+        try:
+            response = await stream.receive()
+        except CallFailed as failure:
+            raise OperationalError(f"the copy broke off: {failure.detail}") from None
+    if seen.digest() != told:
+        raise OperationalError("the copy is damaged: its SHA-256 is not the one that was sent")
+
+
+def take_over(path: str) -> None:
+    """Drop the server's internal tables from a downloaded database file."""
+    # If the local SQLite is too old to read the file, the internal tables remain.
+    with suppress(sqlite3.DatabaseError), closing(sqlite3.connect(path)) as connection:
+        names = "SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB '_dqlite_*'"
+        for (name,) in connection.execute(names).fetchall():
+            connection.execute(f"DROP TABLE {quoted(name)}")
