@@ -722,7 +722,7 @@ CONTROL = {
 
 
 def _untold(_statement: str) -> None:
-    """Nobody traces."""
+    """The default trace callback, which does nothing."""
 
 
 def _statement(sql: str) -> sql_pb2.Statement:

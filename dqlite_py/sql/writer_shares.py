@@ -46,7 +46,7 @@ class Turn:
         self._began_s = 0.0
 
     def __enter__(self) -> None:
-        """Raise Postponed if the user has had much more writer time than another user who waits."""
+        """Raise Postponed if the user has had much more writer time than a waiting user."""
         account = self._account
         if len(self._accounts) > 1 and self in account.waiting:
             others = [one.used_s for one in list(self._accounts.values()) if one.waiting]
