@@ -227,9 +227,7 @@ class HeaderDecoder:
         return position
 
     def _literal(self, block: bytes, position: int, octet: int) -> tuple[Field, int]:
-        """Decode a literal field whose first byte was ``octet``; return it and its end (section
-        6.2).
-        """
+        """Decode the literal field that ``octet`` starts; return it and its end (section 6.2)."""
         if octet >= 0x40:
             if octet == 0x80:
                 raise HeaderBlockError("index 0 of an indexed field")

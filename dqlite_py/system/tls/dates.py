@@ -36,7 +36,7 @@ class Dated:
     """The validity period of one certificate or revocation list that a server uses."""
 
     port: str
-    kind: str  # SERVER if the port presents it, CLIENT if this server dials with it
+    kind: str  # SERVER_CERT if the port presents it, CLIENT_CERT if this server dials with it
     name: str  # the common name; for a revocation list, that of its issuer
     path: str
     begins_s: int  # this and the next are Unix times
