@@ -51,7 +51,7 @@ class Whereabouts:
                 await self._ask()
 
     async def _ask(self) -> None:
-        """Request known addresses from each connected peer that supports the call, and dial them."""
+        """Request and dial the addresses known to each connected peer that supports the call."""
         transport = self._transport
         introductions = transport.introductions()
         for member_id in sorted(transport.connected() & introductions.keys()):

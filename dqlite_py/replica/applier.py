@@ -14,13 +14,7 @@ from typing import Final
 
 from dqlite_py.errors import CorruptFile, InvariantBroken
 from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.raft import (
-    Entry,
-    EntryKind,
-    Message,
-    RawNode,
-    Role,
-)
+from dqlite_py.raft import Entry, EntryKind, Message, RawNode, Role
 from dqlite_py.replica import entries as codec
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.databases import DatabaseSet
@@ -314,7 +308,7 @@ class Applier:
         self._checkpointer.want()
 
     async def _put_ahead(self, hosted: HostedDatabase, unfinished: list[int]) -> None:
-        """Inject the parts of a transaction that are not in the WAL yet, usually just the newest."""
+        """Inject the parts of a transaction that are not in the WAL yet, usually the newest."""
         while (number := hosted.db.batches_ahead) < len(unfinished):
             await self._databases.room_for_parts()
             data = part_at(unfinished[number], hosted.received, self._storage)

@@ -1,7 +1,7 @@
-"""From a data directory to the parts of a replica, each with what it needs.
+"""Construction of a replica: recover its data directory, then build and connect its components.
 
-A write goes from `Router` to `Leadership` with its pipelines, to `Driver` and `Applier`. What comes
-back (answers, news of what is applied) goes the other way, so those two are connected at the end.
+Components are built bottom-up, and each receives the ones that it calls. Results and notifications
+flow in the opposite direction, so a few components are connected in a final step.
 """
 
 from __future__ import annotations
@@ -12,9 +12,7 @@ from functools import partial
 from typing import Any
 
 from dqlite_py.errors import InvariantBroken
-from dqlite_py.journal.datadir import (
-    DataDir,
-)
+from dqlite_py.journal.datadir import DataDir
 from dqlite_py.journal.log_writer import StorageLimits
 from dqlite_py.peers.contract import SPOKEN, PeerIdentity, TransportLimits, Versions
 from dqlite_py.peers.transport import PeerTransport
@@ -23,10 +21,7 @@ from dqlite_py.records import dataclass
 from dqlite_py.replica import own_pages
 from dqlite_py.replica.addresses import OwnAddresses, Whereabouts
 from dqlite_py.replica.applier import Applier
-from dqlite_py.replica.catalog import (
-    PRIMARY,
-    DatabaseRecord,
-)
+from dqlite_py.replica.catalog import PRIMARY, DatabaseRecord
 from dqlite_py.replica.catch_up import CatchUps
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.cluster_time import ClusterTime
@@ -67,30 +62,30 @@ _CONTEXT_PREFIX_BYTES = 8
 
 
 def _ignore(_event: str, _fields: dict[str, Any]) -> None:
-    """Report of a replica that nobody listens to."""
+    """Discard a log event. This is the default logger."""
 
 
 def _no_machine(record: DatabaseRecord) -> Machine:
-    """Machine of a database beside the primary, where nobody has said what they are for."""
+    """Raise InvariantBroken: the default when no state machine is configured for user databases."""
     raise InvariantBroken(detail=f"nothing here knows what to do with database {record.name}")
 
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """Everything outside that a replica touches."""
+    """The seams through which a replica reaches clock, threads, disk, network and randomness."""
 
     clock: Clock
     workers: Workers
     disk: Disk
     network: Network
     random: Random
-    file_disk: Disk | None = None  # where SQLite's files lie, if not on ``disk``
+    file_disk: Disk | None = None  # holds SQLite's files in simulations; defaults to ``disk``
     open_main_file: Callable[..., Any] | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSettings:
-    """What distinguishes one replica from another."""
+    """The configuration of one replica: its secret, addresses, limits and loggers."""
 
     secret: bytes
     listen_addresses: tuple[str, ...]
@@ -99,21 +94,22 @@ class ReplicaSettings:
     storage_limits: StorageLimits = field(default_factory=StorageLimits)
     transport_limits: TransportLimits = field(default_factory=TransportLimits)
     report: EventLogger = _ignore
-    warn: EventLogger = _ignore  # of what an operator should look at
-    machine_for: Callable[[DatabaseRecord], Machine] = _no_machine  # of databases but the primary
-    product: str = ""  # the version of this program, for the others to know
-    peer_urls: tuple[str, ...] = ()  # where this member was told to be reached; see OwnAddresses
-    found_at: Mapping[str, Sequence[str]] = field(default_factory=dict)  # more URLs, by name
-    peer_versions: Versions = SPOKEN  # of the peer protocol
+    warn: EventLogger = _ignore  # logs events that need an operator's attention
+    machine_for: Callable[[DatabaseRecord], Machine] = _no_machine  # for user databases
+    product: str = ""  # this program's release, reported to peers
+    peer_urls: tuple[str, ...] = ()  # the configured URLs; see ``PeerUrlPublisher``
+    # Additional URLs at which to dial other members, by member name.
+    found_at: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    peer_versions: Versions = SPOKEN  # the supported versions of the peer protocol
     former_clusters: frozenset[int] = frozenset()  # see ``PeerIdentity``
 
 
 async def assemble(
     datadir: DataDir, machine: RoutedMachine, world: World, settings: ReplicaSettings
 ) -> Parts:
-    """Open what is on disk and connect the parts; nothing runs yet.
+    """Recover the data directory and build all components of a replica, without starting them.
 
-    ``datadir`` is locked and has an identity. Raises what ``start`` raises.
+    ``datadir`` must be locked and have an identity. Raises the errors of ``recover_state``.
     """
 
     def machine_for(record: DatabaseRecord) -> Machine:
@@ -135,7 +131,7 @@ async def assemble(
         datadir, seams, log_worker, files, settings.limits, settings.storage_limits
     )
     if started.storage.torn_bytes:
-        # Of a batch that no one was told is durable; an operator may want to know all the same.
+        # The dropped batch was never acknowledged, but an operator may still want to know.
         settings.report("torn tail of the log dropped", {"bytes": started.storage.torn_bytes})
     assert datadir.identity is not None
     env = ReplicaEnv(

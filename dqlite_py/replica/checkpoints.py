@@ -236,7 +236,7 @@ class Checkpointer:
             return complete
 
     def _repeat_primary_if_due(self, done: list[HostedDatabase]) -> None:
-        """Checkpoint the primary database again while another database's readers prolong the round."""
+        """Checkpoint the primary database again if readers of another one prolong the round."""
         primary = self._databases.primary
         if primary is not None and primary in done:
             unsaved_bytes = primary.db.wal_bytes - primary.db.saved_bytes
@@ -307,7 +307,7 @@ class Checkpointer:
         return index if complete else None
 
     async def _free_wals(self, runs: list[_Run]) -> None:
-        """Free the memory of checkpointed pages. At the hard limit, interrupt readers of any age."""
+        """Free the checkpointed pages. At the hard limit, interrupt readers of any age."""
         crowded = self._databases.wal_bytes >= self._limits.checkpoint_hard_bytes
         for run in runs:
             await run.hosted.free_wal(

@@ -6,12 +6,8 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 
-from dqlite_py.raft import (
-    Message,
-)
-from dqlite_py.replica.driver_ports import (
-    Applies,
-)
+from dqlite_py.raft import Message
+from dqlite_py.replica.driver_ports import Applies
 from dqlite_py.replica.read_index import AppliedIndex
 
 
@@ -34,7 +30,7 @@ class CommitNews:
         self._timer: asyncio.TimerHandle | None = None
 
     def untold(self) -> None:
-        """Notify followers of a new commit index: now if the leader was idle, else after a delay."""
+        """Notify followers of a new commit index: now if the leader was idle, else later."""
         if self._due_s is not None:
             return
         loop = asyncio.get_running_loop()
@@ -89,7 +85,7 @@ class ApplyPace:
         applied.hurry = self.now
 
     def hand_over(self, messages: Sequence[Message], *, more_comes: bool) -> None:
-        """Add committed entries. Flush them now, unless more are expected and no task is waiting."""
+        """Add committed entries. Flush them unless more are expected and no task is waiting."""
         self._held += messages
         if not more_comes or self._applied.awaited:
             self.now()

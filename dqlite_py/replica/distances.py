@@ -6,7 +6,7 @@ overloaded too, and an election would only install another slow leader. Members 
 overloaded keep the normal timeout, so they still replace an overloaded leader.
 
 The timeout is only an estimate of when a leader has failed; safety does not depend on it. It never
-exceeds ``election_ticks_max``, and the heartbeat interval does not change with it.
+exceeds ``max_election_ticks``, and the heartbeat interval does not change with it.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ _OVERLOAD_TIMEOUT_FACTOR: Final = 4
 
 
 def timeout_wanted_ms(round_trip_s: float, election_timeout_s: float) -> int:
-    """Return the election timeout that a round trip asks for; 0 if the present one will do.
+    """Return the election timeout that an RTT requires, or 0 if the given timeout is enough.
 
-    An election takes two: one asks who would vote, one for the votes. A lost packet adds another.
+    An election takes two round trips, for the pre-vote and the vote. A lost packet adds a third.
     """
     if election_timeout_s >= _ROUND_TRIPS_LEAST * round_trip_s:
         return 0
@@ -40,7 +40,7 @@ def timeout_wanted_ms(round_trip_s: float, election_timeout_s: float) -> int:
 
 
 class Distances:
-    """The round trips to other members, beside the election timeout. Event loop only."""
+    """Adapts the election timeout to the peers' RTT and to local overload. Event loop only."""
 
     def __init__(self, env: ReplicaEnv, raw: RawNode, transport: PeerTransport) -> None:
         self._env = env
@@ -56,7 +56,10 @@ class Distances:
         return {one: self._transport.counters.peers[one] for one in self._transport.peers()}
 
     def wanted_ms(self) -> dict[int, int]:
-        """Return, by member, the election timeout that an operator has to set; 0: none."""
+        """Return the election timeout that an operator must configure for each peer, or 0.
+
+        The value is 0 unless the peer's RTT is too long for automatic adaptation.
+        """
         longest_s = self._env.limits.tick_interval_s * self._env.limits.election_ticks_max
         return {
             member_id: timeout_wanted_ms(peer.least_round_trip_s, longest_s)
@@ -64,9 +67,10 @@ class Distances:
         }
 
     def majority_s(self) -> float | None:
-        """Return how long a majority takes to answer; 0 if that is not known yet, None if gone.
+        """Return the RTT to the nearest quorum; 0 if not measured yet, None if there is no quorum.
 
-        The quorum's own rule finds it: a voter has acknowledged the more, the nearer it is.
+        This reuses Raft's commit rule, by giving each voter an index that is higher the shorter its
+        RTT is.
         """
         peers = self._peers()
         near = {one: _GONE_US - _us(peers[one]) for one in self._transport.connected()}
@@ -99,7 +103,7 @@ class Distances:
         """Set the Raft core's election timeout from the quorum's RTT and this member's load."""
         limits, round_trip_s = self._env.limits, self.majority_s()
         if round_trip_s is None:
-            return  # there is nobody to elect or be elected by
+            return  # no quorum is connected, so no election can succeed
         wanted_s = timeout_wanted_ms(round_trip_s, limits.election_timeout_s) / 1000
         rtt_ticks = math.ceil(wanted_s / limits.tick_interval_s)
         load_ticks = limits.election_ticks * (_OVERLOAD_TIMEOUT_FACTOR if is_overloaded else 1)
@@ -109,7 +113,7 @@ class Distances:
         )
 
     def _tell(self) -> None:
-        """Warn when it takes a longer timeout than was ever said, and this member may not."""
+        """Warn if a peer needs a longer timeout than adaptation allows, once per new maximum."""
         wanted = self.wanted_ms()
         farthest = max(wanted, key=wanted.__getitem__, default=0)
         if wanted and wanted[farthest] > self._told_ms:

@@ -316,7 +316,7 @@ class Driver:
             (self._news.untold if self._raw.commit_untold else self._news.told)()
 
     def _append(self, message: Message) -> None:
-        """Queue a storage message for the next log write, unless it only raises the commit index."""
+        """Queue a storage message for the next write, unless it only raises the commit index."""
         for entry in message.entries:
             while self._removals and self._removals[-1] >= entry.index:
                 self._removals.pop()  # this entry overwrites the removal

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Protocol
 
-from dqlite_py.raft import (
-    Message,
-)
+from dqlite_py.raft import Message
 
 if TYPE_CHECKING:
     from dqlite_py.replica.hosted import HostedDatabase
@@ -50,4 +48,4 @@ class InstallsSnapshots(Protocol):
     """The component that installs received snapshots."""
 
     async def install(self, message: Message) -> None:
-        """Replace all local state by the snapshot in ``message``. The result is durable on return."""
+        """Durably replace all local state by the snapshot in ``message``."""

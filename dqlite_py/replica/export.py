@@ -45,8 +45,7 @@ from dqlite_py.seams import Disk, Worker
 Copy = TypeVar("Copy")
 
 
-# In the data directory; what a crash leaves there goes at the next start.
-# Each open copy takes as much of the disk as its database.
+# Each open copy uses as much disk space as its database.
 MOST_COPIES = 2  # for administrators, and the same number for other members
 MAX_TENANT_COPIES = 4  # for all tenants together; one tenant may use half of them
 _RETRY_S: Final = 0.05
@@ -242,7 +241,7 @@ class Exporter:
         return Spool(self._env.disk, path, files, self._env.tasks.spawn)
 
     def temporary_directory(self) -> tuple[Disk, str]:
-        """Return the disk and an unused path on it. The next start deletes whatever is left there."""
+        """Return the disk and an unused path on it. The next start deletes any leftovers."""
         self._number += 1
         return self._env.disk, f"{self._directory}/{self._number}"
 

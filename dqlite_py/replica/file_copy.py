@@ -7,11 +7,7 @@ from contextlib import closing
 from hashlib import sha256
 from typing import Final
 
-from dqlite_py.errors import (
-    CopyRefused,
-    DiskFailed,
-    TooManyRequests,
-)
+from dqlite_py.errors import CopyRefused, DiskFailed, TooManyRequests
 from dqlite_py.replica.space import NO_ROOM, require_room
 from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.sqlite.database import Database

@@ -130,7 +130,7 @@ class UnansweredLeader:
         self._helped: set[int] = set()
 
     def check(self) -> None:
-        """Start a leadership transfer if a link has been one-way for too long. Call it every tick."""
+        """Start a leadership transfer if a link stays one-way. Call this every tick."""
         deaf = self._unanswering() if self._leadership.serving else set()
         now_s = self._env.clock.now_s()
         self._since_s = {one: self._since_s.get(one, now_s) for one in deaf}

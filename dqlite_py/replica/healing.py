@@ -108,7 +108,7 @@ class CopiesForMembers:
         return packed
 
     async def piece(self, payload: bytes) -> bytes:
-        """Return the chunk of a copy at an offset. At the end, close the copy and return no bytes."""
+        """Return the chunk of a copy at an offset. At the end, close it and return no bytes."""
         number, offset = msgpack.unpackb(payload)
         if number not in self._open:
             raise PeerFailed(detail="the copy has been given up")

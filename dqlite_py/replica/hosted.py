@@ -248,7 +248,7 @@ class HostedDatabase:
                 await self.writer.run(self.db.forget_ahead)
 
     def store_sums(self, base: BaseIndex) -> None:
-        """(checkpoint thread) Durably store the page checksums of the file, which is at ``base``."""
+        """(checkpoint thread) Durably store the file's page checksums as of ``base``."""
         sums = self.db.sums
         self._sums_file.store(base, sums.sums, sums.unsaved)
         sums.unsaved.clear()
@@ -261,7 +261,7 @@ class HostedDatabase:
         self._first_unsaved = min([base.index + 1, *(first for first, _ in self._in_parts)])
 
     def passed_over(self, index: int, entry: FramesEntry) -> None:
-        """Skip an entry that the file already contains, but record its metadata if that is needed."""
+        """Skip an entry that the file already contains, but record its metadata if needed."""
         if index == self.base_frames:
             self.base_note = entry.note
             if index == self.last_frames:
@@ -345,7 +345,7 @@ class HostedDatabase:
             await asyncio.shield(self._rolling)
 
     def begin_rollback(self) -> None:
-        """Discard the speculative batches. The caller must then run ``finish_rollback`` in a task."""
+        """Discard the speculative batches. A task must then run ``finish_rollback``."""
         assert self._rolling is None
         self._rolling = asyncio.get_running_loop().create_future()
         self.rolling_back = True
@@ -449,7 +449,7 @@ class HostedDatabase:
         return (await self.read_versioned(query))[0]
 
     async def read_versioned(self, query: Callable[[Session], T]) -> tuple[T, int]:
-        """Like ``read_committed``, but also return the newest index that the query certainly saw."""
+        """Like ``read_committed``, but also return the newest index that was certainly seen."""
         attempts = Attempts()
         while True:
             await self.rolled_back()

@@ -205,7 +205,7 @@ class Leadership:
             self._halt(seat)
 
     def add_listener(self, listener: LeadershipListener) -> None:
-        """Add a leadership listener. It is notified immediately if this member is already serving."""
+        """Add a leadership listener. It is notified immediately if this member already serves."""
         self._listeners.append(listener)
         if self.serving:
             listener.leadership_started(self.term)

@@ -18,14 +18,7 @@ from dqlite_py.errors import (
     UnhealthyCluster,
 )
 from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.raft import (
-    ConfChange,
-    ConfChangeKind,
-    Entry,
-    EntryKind,
-    Message,
-    decode_conf_change,
-)
+from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, EntryKind, Message, decode_conf_change
 from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import Catalog, pack_member, unpack_member
 from dqlite_py.replica.contract import Member

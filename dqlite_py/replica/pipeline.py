@@ -390,7 +390,7 @@ class Pipeline:
     def _executed(
         self, epoch: int, number: int, taken: list[Request], done: asyncio.Future[Executed]
     ) -> None:
-        """Handle a finished batch. Errors stop the replica, as the event loop would only log them."""
+        """Handle a finished batch. Errors stop the replica; the event loop would only log them."""
         if done.cancelled():
             return
         error = done.exception()
@@ -506,7 +506,7 @@ class Pipeline:
         self._barrier.join(confirmed)
 
     def _count_finished(self, number: int) -> None:
-        """Mark all batches before the oldest uncommitted one as finished, or all up to ``number``."""
+        """Mark the batches up to ``number`` as finished, stopping at the first uncommitted one."""
         speculation = self._hosted.speculation
         self._hosted.finished(speculation[0].number - 1 if speculation else number)
 

@@ -5,13 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.raft import (
-    Config,
-    ConfState,
-    Entry,
-    HardState,
-    Snapshot,
-)
+from dqlite_py.raft import Config, ConfState, Entry, HardState, Snapshot
 from dqlite_py.replica.env import ReplicaEnv
 
 

@@ -40,7 +40,7 @@ class Absences:
         self._told: dict[int, tuple[str, str]] = {}  # the last reason and remedy logged
 
     def connect(self, transport: PeerTransport, raw: RawNode) -> None:
-        """Set the components whose state determines the advice. Call this before any other method."""
+        """Set the components whose state determines the advice. Call this first."""
         self._transport = transport
         self._raw = raw
 
@@ -82,7 +82,7 @@ class Absences:
                 )
 
     def _remedy(self, member_id: int) -> str:
-        """Return the advice for an unreachable member, with a destructive step only if it applies."""
+        """Return the advice for an unreachable member, destructive only where that applies."""
         if member_id in self._transport.listening():
             return IF_HANDSHAKE_FAILS
         catalog = self._env.history.latest.catalog
@@ -127,7 +127,7 @@ class Wait:
 
 
 class Neighbours:
-    """This member's view of its peers: their protocol versions and reachability. Event loop only."""
+    """This member's view of its peers' protocol versions and reachability. Event loop only."""
 
     def __init__(
         self,

@@ -127,7 +127,7 @@ class ReadBarrier:
         return held
 
     def wait(self) -> Answer[None]:
-        """Like ``join``, but return a promise. A reader without concurrent ones starts immediately."""
+        """Like ``join``, but return a promise. A lone reader's round starts immediately."""
         answer: Answer[None] = Answer()
         first = not (self._crowd or self._scheduled)
         self.join(answer.end)
@@ -159,7 +159,7 @@ class ReadBarrier:
         self._begin(context)
 
     def confirmed(self, context: bytes, index: int) -> None:
-        """Handle a ReadState from the core: release the round's readers once ``index`` is applied."""
+        """Handle a ReadState: release the round's readers once ``index`` is applied."""
         current = self._round
         if current is None or current.context != context:
             return  # the round was abandoned
@@ -175,7 +175,7 @@ class ReadBarrier:
         self._start()
 
     def restart(self) -> None:
-        """Restart the unconfirmed round after a leader change, since it may never get a response."""
+        """Restart the unconfirmed round after a leader change, as it may never get a response."""
         if self._round is not None:
             self._waiting[:0] = self._round.readers
             self._round = None

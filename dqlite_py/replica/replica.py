@@ -101,7 +101,7 @@ class Replica:
         await self._parts.databases.primary_open.wait()
 
     async def close(self) -> None:
-        """Close the databases and threads, without a checkpoint. Call this after ``run`` has ended."""
+        """Close the databases and threads, without a checkpoint. Call this after ``run``."""
         parts = self._parts
         for hosted in parts.databases.hosted:
             if hosted.rolling_back:
@@ -290,7 +290,7 @@ class Replica:
         return hosted
 
     async def read(self, query: Callable[[Session], T]) -> T:
-        """Run ``query`` on the primary database on a reader thread. It may see uncommitted writes."""
+        """Query the primary database on a reader thread. The query may see uncommitted writes."""
         while True:
             try:
                 with self._parts.tasks.stopping():

@@ -25,9 +25,7 @@ from dqlite_py.errors import (
 )
 from dqlite_py.loop.answers import Answer
 from dqlite_py.peers.transport import PeerTransport
-from dqlite_py.raft import (
-    RawNode,
-)
+from dqlite_py.raft import RawNode
 from dqlite_py.replica.contract import RoutedMachine
 from dqlite_py.replica.driver import Driver
 from dqlite_py.replica.env import ReplicaEnv

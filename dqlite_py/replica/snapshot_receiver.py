@@ -9,12 +9,7 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, TypeVar
 
-from dqlite_py.errors import (
-    CopyRefused,
-    DiskFull,
-    PeerFailed,
-    SnapshotDamaged,
-)
+from dqlite_py.errors import CopyRefused, DiskFull, PeerFailed, SnapshotDamaged
 from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.manifest import Manifest
@@ -80,7 +75,7 @@ class SnapshotSink:
         self.received = 0
 
     async def begin(self, payload: bytes) -> bytes:
-        """Start or resume a transfer, and return the file number and offset at which to continue."""
+        """Start or resume a transfer, and return the file number and offset to continue at."""
         head = decode_head(payload)
         async with self._beginning:  # two leaders may send snapshots, or one may retry
             if self.busy:

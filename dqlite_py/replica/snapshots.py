@@ -333,7 +333,7 @@ class SnapshotSource:
         await call(to, "snapshot.finish", encode_place(head.index, head.term), timeout_s)
 
     async def _own(self, to: int, stage: _Stage, file_number: int, offset: int) -> bytes:
-        """Query which of the next pages a member already has. Returns no bytes if it cannot tell."""
+        """Query which of the next pages a member already has. The result is empty if unknown."""
         head, file = stage.head, stage.head.files[file_number]
         if file.name.endswith(PARTS_SUFFIX) or offset % file.page_size:
             return b""

@@ -93,7 +93,7 @@ class SpaceLedger:
         )
 
     def forget_charges(self) -> None:
-        """Discard the charges after a change of role, since other entries may take their indexes."""
+        """Discard the charges after a change of role, as their indexes may be reused."""
         self._charges.clear()
 
     def settle(self, reports: Iterable[tuple[Member, SpaceReport]]) -> None:
@@ -122,7 +122,7 @@ class SpaceLedger:
 
     @property
     def needs_reports(self) -> bool:
-        """Whether unreported writes exceed a sixteenth of some server's space above the SQL floor."""
+        """Whether unreported writes exceed 1/16 of any server's space above the SQL floor."""
         if not self._charges:
             return False
         total_bytes = self._totals.server_bytes
@@ -143,7 +143,7 @@ class SpaceLedger:
             self.set_alarms(self.full_members | full)
 
     def review_alarms(self) -> None:
-        """Raise or clear each member's NOSPACE alarm. Clearing needs a margin, to avoid flapping."""
+        """Raise or clear each member's NOSPACE alarm. Clearing needs a margin against flapping."""
         full = set()
         for account in self._accounts:
             is_raised = account.member.id in self.full_members

@@ -59,7 +59,7 @@ class SpaceMonitor:
         return {key: report for key, (at_s, report) in self._reports.items() if at_s >= oldest_s}
 
     def check(self) -> None:
-        """Measure the local disk and, on the leader, poll the members when due. Call it every tick."""
+        """Measure the disk and, on the leader, poll the members when due. Call this every tick."""
         leads, now_s = self._raw.role is Role.LEADER, self._env.clock.now_s()
         has_changed, self._leads = leads != self._leads, leads
         if has_changed:

@@ -7,13 +7,7 @@ from contextlib import closing, suppress
 from typing import Any
 
 from dqlite_py.crc32 import crc32
-from dqlite_py.errors import (
-    CopyRefused,
-    CorruptFile,
-    DiskFailed,
-    DiskFull,
-    ReadInterrupted,
-)
+from dqlite_py.errors import CopyRefused, CorruptFile, DiskFailed, DiskFull, ReadInterrupted
 from dqlite_py.replica.space import NO_ROOM, require_room
 from dqlite_py.seams import Disk, Worker
 

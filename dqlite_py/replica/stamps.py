@@ -20,7 +20,7 @@ class Stamper:
     """
 
     def __init__(self, read_time: Callable[[], Reading], window_s: float, start: Version) -> None:
-        """``start`` is the catalog at the start of the log; ``window_s`` is the downgrade window."""
+        """``start`` is the catalog at the log's start; ``window_s`` is the downgrade window."""
         self.gate = FormatGate(window_s)
         self._read_time = read_time
         self._steps = 0  # jumps of the cluster time, as of the last reading

@@ -18,12 +18,7 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfState
 from dqlite_py.records import dataclass
 from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.catalog import (
-    Catalog,
-    CatalogHistory,
-    StampState,
-    Version,
-)
+from dqlite_py.replica.catalog import Catalog, CatalogHistory, StampState, Version
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.databases import DatabaseSeams, DatabaseSet, check_base
 from dqlite_py.replica.limits import ReplicaLimits

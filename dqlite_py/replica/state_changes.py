@@ -13,20 +13,11 @@ from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.journal.manifest import Manifest
 from dqlite_py.journal.raft_storage import Compaction, RaftStorage
-from dqlite_py.raft import (
-    ConfChange,
-    Entry,
-    RawNode,
-    decode_conf_change,
-)
+from dqlite_py.raft import ConfChange, Entry, RawNode, decode_conf_change
 from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica.catalog import Version
 from dqlite_py.replica.databases import DatabaseSet, check_base
-from dqlite_py.replica.entries import (
-    CreateEntry,
-    DropEntry,
-    QuotaEntry,
-)
+from dqlite_py.replica.entries import CreateEntry, DropEntry, QuotaEntry
 from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.full_disk import when_space_allows
 from dqlite_py.replica.hosted import HostedDatabase
@@ -249,7 +240,7 @@ class StateChanges:
         await self._env.files.run(lambda: manifests.store(disk, self._datadir.path, manifest))
 
     async def restart_log(self, manifest: Manifest) -> None:
-        """Durably replace the log by an empty one that follows ``manifest``. Waits for disk space."""
+        """Durably restart the log after ``manifest``, waiting for disk space if necessary."""
         install = partial(self._storage.install, manifest)
         result = await when_space_allows(lambda: self._env.log_worker.run(install))
         self._env.files.run(self._storage.publish_install(result))

@@ -1,4 +1,4 @@
-"""When a member wakes up by itself: the core's ticks, and what is looked after with them."""
+"""The timer that advances the Raft core's clock and runs the replica's periodic checks."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from dqlite_py.seams import Clock, until_next
 
 
 class Ticks:
-    """Drives the core's clock; a late tick is not made up for, so a pause is not a burst.
+    """Generates Raft ticks. A missed tick is not made up for, so a pause causes no burst.
 
-    An idle member costs what it takes to wake it. So a follower's tick comes with its leader's
-    heartbeat, and the timer waits half an interval longer for that. If none comes, the second tick
-    and all others are where they would have been: nobody campaigns sooner or later for it.
+    The CPU cost of an idle member is mostly that of waking up. A follower therefore ticks when its
+    leader's heartbeat arrives, and its timer waits half an interval longer for that. If no
+    heartbeat arrives, the second and all later ticks are on their normal schedule, so election
+    timing is unaffected.
     """
 
     def __init__(
@@ -26,14 +27,14 @@ class Ticks:
         tasks: OwnedTasks,
         beside: Callable[[bool], None],
     ) -> None:
-        """``beside`` is called with each tick, and told whether it is late by an interval."""
+        """``on_tick`` is called on each tick, with whether the tick is an interval or more late."""
         self._driver = driver
         self._clock = clock
         self._interval_s = interval_s
         self._tasks = tasks
         self._beside = beside
         self._due_s = 0.0
-        self._patience_s = 0.0  # beyond ``_due_s``, for a heartbeat
+        self._patience_s = 0.0  # how long after ``_due_s`` the timer waits for a heartbeat
         self._timer: asyncio.TimerHandle | None = None
 
     async def run(self) -> None:
@@ -48,7 +49,7 @@ class Ticks:
             self._stop_timer()
 
     def _with_heartbeat(self) -> None:
-        """Tick now if a tick is due soon: the heartbeat has woken the process already."""
+        """Tick now if a tick is due soon, because the heartbeat has already woken the process."""
         now_s = self._clock.now_s()
         if now_s >= self._due_s - self._interval_s / 2:
             self._stop_timer()
@@ -60,7 +61,7 @@ class Ticks:
     def _at_time(self) -> None:
         now_s = self._clock.now_s()
         late = now_s - self._due_s - self._patience_s >= self._interval_s
-        if self._driver.leads:  # with all else that is done now and then
+        if self._driver.leads:  # aligned with the other periodic timers, to save wake-ups
             self._due_s = now_s + until_next(now_s, self._interval_s)
         else:
             self._due_s = max(self._due_s + self._interval_s, now_s)
@@ -73,7 +74,7 @@ class Ticks:
         try:
             self._driver.tick()
             self._beside(late)
-        except Exception as error:  # the event loop, which has called, would only log it
+        except Exception as error:  # in a callback, the event loop would only log the error
             self._tasks.fail(error)
 
     def _set_timer(self) -> None:

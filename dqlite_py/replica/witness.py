@@ -1,6 +1,6 @@
-"""A member without databases: it votes, and keeps the end of the log for servers that lack it.
+"""The witness: a member without databases that votes and retains log entries for the servers.
 
-DESIGN.md has the rules, under "Witnesses". It imports nothing of SQLite: it is to run in 30 MB.
+See "Witnesses" in DESIGN.md. This module must not import SQLite, so that a witness runs in 30 MB.
 """
 
 from __future__ import annotations
@@ -59,43 +59,43 @@ if TYPE_CHECKING:
 
 HELD_CALL: Final = "log.held"
 _LOOK_S: Final = 1.0
-_MARKS: Final = 32  # in a log of full length
+_MARKS: Final = 32  # of the log's size, when the log is at its limit
 _LOOKS_AFTER_A_RETURN: Final = 10
-_RESERVE_BYTES_MAX: Final = 4 << 20  # there are no checkpoints here, only the log and its manifest
+_RESERVE_BYTES_MAX: Final = 4 << 20  # a witness writes only the log and its manifest
 
 
 @dataclass(frozen=True, slots=True)
 class TailLimits:
-    """How much of the log a witness keeps for servers that lack it."""
+    """The limits on the log that a witness retains for servers that are behind."""
 
     log_bytes: int = 256 << 20
-    entries: int = 200_000  # 24 bytes of memory each
+    entries: int = 200_000  # each uses 24 bytes of memory
 
     @property
     def step_bytes(self) -> int:
-        """How far the log grows before anybody looks whether it can be cut."""
+        """How much the log grows between two attempts to trim it."""
         return self.log_bytes // _MARKS
 
 
 @dataclass(frozen=True, slots=True)
 class WitnessSettings:
-    """What distinguishes one witness from another."""
+    """The configuration of one witness: its secret, addresses, limits and loggers."""
 
     secret: bytes
     listen_addresses: tuple[str, ...]
     report: EventLogger
-    warn: EventLogger  # of what an operator should look at
+    warn: EventLogger  # logs events that need an operator's attention
     limits: ReplicaLimits = field(default_factory=ReplicaLimits)
     tail: TailLimits = field(default_factory=TailLimits)
     storage_limits: StorageLimits = field(default_factory=StorageLimits)
     product: str = ""
-    peer_urls: tuple[str, ...] = ()  # as ``ReplicaSettings`` has them, and the next as well
+    peer_urls: tuple[str, ...] = ()  # this field and the next are as in ``ReplicaSettings``
     found_at: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class Outside:
-    """Everything outside that a witness touches."""
+    """The seams through which a witness reaches clock, threads, disk, network and randomness."""
 
     clock: Clock
     workers: Workers
@@ -105,22 +105,24 @@ class Outside:
 
 
 class Tail:
-    """Which entries a witness keeps; pure.
+    """Decides which log entries a witness retains. It performs no I/O.
 
-    A new leader knows nothing of who is away. Such a server is counted on for what it had when this
-    witness last heard of it; what it has is unknown if that was before this witness started.
+    A new leader does not know the match index of an unreachable server, so the last index that this
+    witness received for that server is used. The index is unknown if none has arrived since the
+    witness started.
     """
 
     def __init__(self, limits: TailLimits) -> None:
         self._limits = limits
-        self._held: dict[int, int] = {}  # up to where each server has the log
-        self._marks: deque[tuple[int, int]] = deque()  # an index, and all bytes written by then
+        self._held: dict[int, int] = {}  # the last log index of each server
+        self._marks: deque[tuple[int, int]] = deque()  # an index, and the bytes written up to it
 
     def heard(self, held: Mapping[int, int]) -> None:
-        """Take what the leader says that each server has, 0 where it has not heard of one.
+        """Record the servers' match indexes from the leader, which sends 0 where it has none.
 
-        Less than before is an older copy of a disk that was put back. Or a new leader does not know
-        yet how much is committed: then it tells less of everybody.
+        A lower index than before means that the server's disk was restored from an older copy. It
+        is ignored if all indexes are lower, because that is a new leader that does not know the
+        commit index yet.
         """
         known = self._held
         is_recent = max(held.values(), default=0) >= max(known.values(), default=0)
@@ -130,14 +132,14 @@ class Tail:
         }
 
     def grown(self, last: int, written_bytes: int) -> bool:
-        """Note how long the log is; tell whether it has grown so much that a cut may be due."""
+        """Sample the size of the log; return whether it has grown enough to try a trim."""
         if self._marks and written_bytes - self._marks[-1][1] < self._limits.step_bytes:
             return False
         self._marks.append((last, written_bytes))
         return True
 
     def found(self, storage: RaftStorage) -> None:
-        """Take what an earlier life of this witness has left."""
+        """Estimate the size samples of the log that was on disk at start-up."""
         start, end, behind_bytes = storage.first_index() - 1, storage.last_index(), 0
         self._marks.append((end, 0))
         while end > start:
@@ -147,25 +149,27 @@ class Tail:
 
     @property
     def is_informed(self) -> bool:
-        """Whether a leader has said what the servers have."""
+        """Whether a leader has sent the servers' match indexes since this witness started."""
         return bool(self._held)
 
     def held_by_all(self) -> int | None:
-        """Return the index up to which every server has the log; None if nobody has said it."""
+        """Return the index up to which every server has the log, or None if not reported."""
         return min(self._held.values(), default=None)
 
     def least_known(self) -> int:
-        """Return the least that a server is known to have; 0 if nothing is known of any."""
+        """Return the lowest match index that is known, or 0 if none is known."""
         return min((index for index in self._held.values() if index), default=0)
 
     def covers(self, start: int) -> bool | None:
-        """Tell whether the log behind ``start`` has all that a server lacks; None: unknown."""
+        """Return whether the log after ``start`` has all that any server lacks; None if unknown."""
         if 0 < self.least_known() < start:
             return False
         return True if self.is_informed and (self.held_by_all() or not start) else None
 
     def cut_at(self, last: int) -> int:
-        """Return up to which index the log is to be forgotten: what nobody needs, or too much."""
+        """Return the index up to which to trim: entries that all servers have, or beyond the
+        limits.
+        """
         limits, too_old = self._limits, last - self._limits.entries
         while self._marks and self._marks[-1][1] - self._marks[0][1] >= limits.log_bytes:
             too_old = max(too_old, self._marks.popleft()[0])
@@ -173,7 +177,7 @@ class Tail:
 
 
 class WitnessCalls:
-    """The calls that a witness serves and makes. Whatever else is asked, it does not lead."""
+    """The ``CallRouter`` of a witness. It refuses calls that need databases with NotLeader."""
 
     def __init__(self, raw: RawNode, transport: PeerTransport) -> None:
         self._raw = raw
@@ -181,18 +185,18 @@ class WitnessCalls:
         self._handlers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
 
     def register(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Serve ``method``."""
+        """Register ``handler`` for the peer call named ``method``."""
         self._handlers[method] = handler
 
     def serve(self, method: str, payload: bytes) -> CallAnswer:
-        """Serve a call that another member sent; raise NotLeader for what takes a server."""
+        """Serve a call from another member. Raises NotLeader if the call is not registered."""
         handler = self._handlers.get(method)
         if handler is None:
             raise NotLeader
         return _answered(handler(payload))
 
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Run a call on the leader, once; raise NoLeader if there is none but this member."""
+        """Send a call to the leader once. Raises NoLeader unless another member leads."""
         leader_id = self._raw.leader_id
         if leader_id in (0, self._raw.id):
             raise NoLeader
@@ -206,7 +210,10 @@ async def _answered(answer: Awaitable[bytes]) -> bytes:
 async def open_log(
     datadir: DataDir, outside: Outside, limits: StorageLimits, log_worker: Worker
 ) -> tuple[Manifest, RaftStorage]:
-    """Read back what a witness keeps; raises StartRefused, CorruptFile, NewerFormat, DiskFailed."""
+    """Open a witness's manifest and log.
+
+    Raises StartRefused, CorruptFile, NewerFormat or DiskFailed.
+    """
     manifest = manifests.load(outside.disk, datadir.path)
     if manifest is None:
         raise StartRefused(
@@ -223,10 +230,10 @@ async def open_log(
 
 
 class Witness:
-    """One witness; ``run`` is used once. Event loop only.
+    """A running witness. Call ``run`` only once. Event loop only.
 
-    It is all that a `Driver` needs: committed entries and received snapshots change the list of
-    members and nothing else, and there is nobody here who reads or writes.
+    It implements all the ports of the ``RaftDriver`` itself. That takes little code, because
+    committed entries and snapshots change only the member list, and a witness has no clients.
     """
 
     def __init__(
@@ -241,22 +248,22 @@ class Witness:
         assert datadir.identity is not None
         self.member_id, self.cluster_id = datadir.identity.member_id, datadir.identity.cluster_id
         self._settings, self.storage = settings, storage
-        self._start = manifest.index  # of the log: all up to here is forgotten
+        self._start = manifest.index  # the log is trimmed up to this index
         catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
         self.history = CatalogHistory(Version(manifest.index, manifest.conf_state, catalog))
         self.tail = Tail(settings.tail)
         self.tail.found(storage)
         self.applied = AppliedIndex(manifest.index)
-        self.executed: deque[tuple[int, int, HostedDatabase]] = deque()  # never anything
-        self.busy = False  # a received snapshot is being installed
-        self.ready = asyncio.Event()  # a leader is there, and this member votes
-        self.removed = asyncio.Event()  # this member was removed from the cluster
+        self.executed: deque[tuple[int, int, HostedDatabase]] = deque()  # always empty
+        self.busy = False  # whether a received snapshot is being installed
+        self.ready = asyncio.Event()  # set once there is a leader and this member is a voter
+        self.removed = asyncio.Event()  # set when this member is removed from the cluster
         self._queue: asyncio.Queue[Message] = asyncio.Queue()
-        self._cutting = asyncio.Lock()  # the log's start moves for one reason at a time
+        self._cutting = asyncio.Lock()  # serializes trimming and snapshot installation
         self._leader_told = 0
         self._covers: bool | None = None
-        self._said_covers: bool | None = None  # to the leader
-        self._told_covers: bool | None = True  # in the log
+        self._said_covers: bool | None = None  # the value last sent to the leader
+        self._told_covers: bool | None = True  # the value last logged
         self._connected: frozenset[int] = frozenset()
         self._looks_due = 0
         self._env = ReplicaEnv(
@@ -311,11 +318,11 @@ class Witness:
         self._port.connect(self.transport, self.calls, self, self.removed.set)
         self._port.members_changed()
 
-    # --- life -------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
     async def run(self, listening: Callable[[], None] | None = None) -> None:
-        """Run until cancelled or until something fails that a member must not survive.
+        """Run the witness until it is cancelled or a fatal error occurs, which is then raised.
 
-        ``listening`` is called once peers can connect. Raises what failed.
+        ``listening`` is called once peers can connect.
         """
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -337,7 +344,7 @@ class Witness:
             self.driver.stop()
 
     async def close(self) -> None:
-        """Close files and threads; ``run`` has ended."""
+        """Close the log and the threads. Call this after ``run`` has ended."""
         await self._env.log_worker.run(self.storage.close)
         self._env.log_worker.close()
         self._env.files.close()
@@ -347,32 +354,32 @@ class Witness:
         self._distances.check()
         self._next_segment.check()
 
-    # --- who we are -------------------------------------------------------------------------
+    # --- status -----------------------------------------------------------------------------------
     @property
     def is_voter(self) -> bool:
-        """Whether the cluster counts on this member."""
+        """Whether this witness is a voter in its current configuration."""
         return self.raw.is_promotable()
 
     @property
     def is_leader(self) -> bool:
-        """Whether it leads, because a server lacks what is here."""
+        """Whether this witness is the leader, which it is only until a server has caught up."""
         return self.raw.role is Role.LEADER
 
     @property
     def covers_all(self) -> bool | None:
-        """Whether this witness has all that some server lacks; None while that is not known.
+        """Whether this witness retains every entry that any server lacks; None if unknown.
 
-        While it has not, the site can not lose the server that has it.
+        While it does not, the cluster cannot survive the loss of the server that has those entries.
         """
         return self._covers
 
     @property
     def log_start(self) -> int:
-        """The last index that has been forgotten."""
+        """The index up to which the log has been trimmed."""
         return self._start
 
     def disk_space(self) -> SpaceReport:
-        """Return the state of this witness's disk. Raises DiskFailed."""
+        """Measure and return this witness's free disk space. Raises DiskFailed."""
         owed_bytes = self.storage.unallocated_bytes
         return SpaceReport.measure(
             self._env.disk, self._env.directory, owed_bytes, self.applied.index
@@ -381,9 +388,9 @@ class Witness:
     async def _serve_space(self, _payload: bytes) -> bytes:
         return self.disk_space().encode()
 
-    # --- what the driver gives it -----------------------------------------------------------
+    # --- the driver's ports -----------------------------------------------------------------------
     def check(self) -> None:
-        """Say once who leads."""
+        """Set ``ready`` once there is a leader, and log each change of leader."""
         leader_id = self.raw.leader_id
         if leader_id and self.is_voter:
             self.ready.set()
@@ -396,23 +403,23 @@ class Witness:
             self._env.report("a server gets from here what it lacks, then it leads", {})
 
     def confirmed(self, context: bytes, index: int) -> None:
-        """Nobody reads here."""
+        """Do nothing: a witness serves no reads."""
 
     def send(self, message: Message) -> None:
-        """Raise AssertionError: there is no snapshot here that a core could want sent."""
+        """Raise AssertionError: a witness never provides a snapshot, so none can be sent."""
         raise AssertionError(message)
 
     def accepts(self, message: Message) -> bool:
-        """Tell whether a snapshot is one for a witness: the list of members, and no files."""
+        """Return whether a snapshot is meant for a witness: it has a catalog instead of files."""
         return message.snapshot is not None and bool(message.snapshot.data)
 
     def committed(self, term: int, index: int) -> bool:
-        """Return that nobody was answered: there are no clients."""
+        """Return False: a witness executes no batches of its own."""
         del term, index
         return False
 
     def submit(self, message: Message) -> None:
-        """Apply committed entries soon; the core bounds how many may be outstanding."""
+        """Queue committed entries for applying. The Raft core limits how many are outstanding."""
         self._queue.put_nowait(message)
 
     # --- committed entries --------------------------------------------------------------------
@@ -422,7 +429,7 @@ class Witness:
             async with self.applied.lock:
                 for entry in message.entries:
                     if entry.index <= self.applied.index:
-                        continue  # a snapshot installed meanwhile covers it
+                        continue  # a snapshot that was installed meanwhile covers it
                     if entry.kind is not EntryKind.NORMAL:
                         await self.driver.make_commit_durable(entry.index)
                         self._change_members(entry)
@@ -432,7 +439,7 @@ class Witness:
             self.driver.kick()
 
     def _change_members(self, entry: Entry) -> None:
-        """See ``StateChanges.conf_change``."""
+        """Apply a committed membership change, as ``StateChanges.apply_conf_change`` does."""
         change = decode_conf_change(entry)
         conf_state = self.raw.apply_conf_change(change, index=entry.index)
         catalog = self.history.latest.catalog
@@ -447,7 +454,7 @@ class Witness:
             self.removed.set()
 
     async def install(self, message: Message) -> None:
-        """Begin the log anew where the leader's goes on; durable on return."""
+        """Restart the log at a received snapshot. The result is durable on return."""
         snapshot = message.snapshot
         assert snapshot is not None
         async with self._cutting, self.applied.lock:
@@ -469,9 +476,9 @@ class Witness:
         disk, folder = self.storage.reserve.disk, self._env.directory
         await self._env.files.run(lambda: manifests.store(disk, folder, manifest))
 
-    # --- the log's start ----------------------------------------------------------------------
+    # --- trimming the log -------------------------------------------------------------------------
     async def _look_after_log(self) -> None:
-        """Forget what nobody needs, or what is too much. A log that does not grow costs nothing."""
+        """Periodically fetch the servers' match indexes and trim the log, unless it is idle."""
         while True:
             await asyncio.sleep(_LOOK_S)
             grown = self.tail.grown(self.applied.index, self.storage.bytes_written)
@@ -480,14 +487,15 @@ class Witness:
             if self._has_news() or is_due:
                 await self._ask_who_has_what()
             if is_due:
-                with suppress(DiskFull):  # the log stays as it is until a later attempt
+                with suppress(DiskFull):  # a later attempt trims the log
                     await self._cut(self.tail.cut_at(self.applied.index))
             self._tell_cover()
 
     def _has_news(self) -> bool:
-        """Tell whether a server came or went lately: it may be back with an older copy of its disk.
+        """Return whether a peer connected or disconnected recently.
 
-        The leader hears what such a server has with its first answers.
+        A server may return with an older copy of its disk, which the leader learns from its first
+        responses.
         """
         connected = self.transport.connected()
         if connected != self._connected:
@@ -496,15 +504,15 @@ class Witness:
         return self._looks_due > 0
 
     async def _ask_who_has_what(self) -> None:
-        with suppress(DqliteError):  # without an answer nothing but the limit counts
-            covers = self._covers if self.tail.is_informed else True  # nothing to complain of yet
+        with suppress(DqliteError):  # without a response, only the size limits apply
+            covers = self._covers if self.tail.is_informed else True  # no problem to report yet
             said = UNKNOWN if covers is None else b"" if covers else LACKS
             answer = await self.calls.call_leader(HELD_CALL, said, _LOOK_S)
             self._said_covers = covers
             self.tail.heard(dict(msgpack.unpackb(answer)))
 
     async def _cut(self, index: int) -> None:
-        """Forget all up to ``index`` that is applied. Ordering: the manifest first (rule 5)."""
+        """Trim the applied entries up to ``index`` (invariant "manifest before trim")."""
         async with self._cutting:
             index = min(index, self.raw.applied)
             if index <= self._start:
@@ -520,7 +528,7 @@ class Witness:
             self.history.trim(index)
 
     def _tell_cover(self) -> None:
-        """Say once when the site can not lose a server, or may not, and once when it can again."""
+        """Log a warning when this witness may no longer cover a server, and log the recovery."""
         self._covers = covers = self.tail.covers(self._start)
         if not self.tail.is_informed or covers is self._told_covers:
             return
@@ -542,5 +550,5 @@ class Witness:
 
 
 def _no_snapshot(_to: int) -> Snapshot:
-    """Whoever needs one gets it from a server."""
+    """Raise SnapshotTemporarilyUnavailable: only a server can provide a snapshot."""
     raise SnapshotTemporarilyUnavailable

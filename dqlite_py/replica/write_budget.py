@@ -54,7 +54,7 @@ class WriteBudget:
         self.cost = NO_COST
 
     def charge(self, index: int) -> None:
-        """Turn the reservation into a charge for the proposed transaction that ends at ``index``."""
+        """Turn the reservation into a charge for the transaction that was proposed at ``index``."""
         self._ledger.charge(index, *self.cost, keys=False)
         self._growth_left_bytes -= self._growth_taken_bytes
         if self._overdraws:

@@ -268,7 +268,7 @@ class Turns:
         return bool(self.waiting)
 
     def is_next(self, queued: int) -> bool:
-        """Return whether a waiting transaction goes before the ``queued`` commands. They alternate."""
+        """Return whether a waiting transaction goes before the ``queued`` commands."""
         return self.wanted and (self.after_batch or not queued)
 
     def grant(self) -> None:

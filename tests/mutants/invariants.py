@@ -449,7 +449,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
     ),
     "replica": (
         Invariant(
-            "1. **Right base.**",
+            "1. **Exact prefix.**",
             (
                 "test_a_leader_executes_nothing_before_its_own_no_op_is_applied",
                 "test_what_an_isolated_leader_executed_is_rolled_back",
@@ -468,7 +468,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
         Invariant(
-            "2. **Restart.**",
+            "2. **Replay before SQL.**",
             (
                 "test_a_commit_index_covering_its_frames_is_durable_before_a_checkpoint_writes",
                 "test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_goes",
@@ -484,7 +484,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
         Invariant(
-            "3. **Base.**",
+            "3. **Durable base.**",
             (
                 "test_the_base_is_that_of_the_checkpoints_beginning",
                 "test_a_checkpoint_that_is_not_complete_moves_neither_base_nor_log",
@@ -495,7 +495,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
         Invariant(
-            "4. **Answers.**",
+            "4. **Respond after commit.**",
             (
                 "test_what_an_isolated_leader_executed_is_rolled_back",
                 "test_an_unchanged_write_waits_for_a_round_begun_after_it_arrived",
@@ -516,12 +516,12 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
         Invariant(
-            "5. **Trimming keeps Raft's state.**",
+            "5. **Manifest before trim.**",
             ("test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_goes",),
             ("segments-dropped-before-the-manifest",),
         ),
         Invariant(
-            "6. **Snapshots**",
+            "6. **Atomic snapshot.**",
             (
                 "test_a_snapshot_is_acknowledged_only_when_it_is_installed",
                 "test_a_slow_installation_is_not_acknowledged_ahead",
@@ -536,7 +536,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
         Invariant(
-            "7. **Checkpoints under constant load**",
+            "7. **Non-blocking checkpoints.**",
             (
                 "test_constant_load_does_not_grow_the_virtual_wal",
                 "test_new_batches_are_admitted_while_a_checkpoint_copies",
@@ -545,7 +545,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("checkpoint-without-closing-the-gate",),
         ),
         Invariant(
-            "8. **Failures inside a batch.**",
+            "8. **Batch isolation.**",
             (
                 "test_a_request_that_ends_the_transaction_costs_only_itself",
                 "test_a_batch_too_large_for_an_entry_is_split_and_a_lone_request_refused",
@@ -554,30 +554,30 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("counters-stay-when-a-batch-is-rerun",),
         ),
         Invariant(
-            "9. **Derived memory**",
+            "9. **Rebuild derived state.**",
             (
                 "test_revisions_go_on_from_the_tables_after_a_rollback",
                 "test_a_new_leader_gives_leases_their_full_ttl_and_an_election_timeout",
             ),
         ),
         Invariant(
-            "10. **A client's transaction**",
+            "10. **Exclusive transaction.**",
             ("test_replica_transactions",),
         ),
         Invariant(
-            "11. **Idempotency keys**",
+            "11. **Atomic idempotency keys.**",
             (
                 "test_a_request_repeated_under_its_key_takes_effect_once",
                 "test_a_transaction_repeated_under_its_key_is_committed_once",
             ),
         ),
         Invariant(
-            "12. **Damaged files.**",
+            "12. **Refuse damaged files.**",
             ("test_a_member_refuses_damaged_files_with_one_line_that_names_them",),
             ("every-damaged-tail-is-a-torn-one",),
         ),
         Invariant(
-            "13. **Joining.**",
+            "13. **Authenticated join.**",
             (
                 "test_join_protocol",
                 "test_join_under_tls",
@@ -593,7 +593,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("lost-proposal-answered-as-refused",),
         ),
         Invariant(
-            "15. **A replica never limps on.**",
+            "15. **Fail-stop.**",
             (
                 "test_a_failing_disk_stops_the_member_and_the_others_go_on",
                 "test_a_member_refuses_damaged_files_with_one_line_that_names_them",
@@ -601,7 +601,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("failed-snapshot-acknowledged",),
         ),
         Invariant(
-            "16. **A membership change**",
+            "16. **Safe membership change.**",
             (
                 "test_of_two_members_the_leader_can_be_removed",
                 "test_a_removal_that_took_effect_is_known_after_a_crash",
@@ -616,7 +616,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
         Invariant(
-            "17. **A snapshot never waits for a batch**",
+            "17. **No snapshot deadlock.**",
             (
                 "test_a_snapshot_is_made_although_a_write_waits_for_its_receiver",
                 "test_a_slow_write_is_not_taken_back_while_no_snapshot_is_wanted",
@@ -627,7 +627,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
         Invariant(
-            "18. **Each database has its own pipeline and speculation**",
+            "18. **Independent pipelines.**",
             (
                 "test_what_an_isolated_leader_executed_is_rolled_back_in_each_database",
                 "test_a_failed_speculation_stops_its_own_database_alone",
@@ -635,39 +635,39 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("speculation-not-rolled-back",),
         ),
         Invariant(
-            "19. **Databases are known by the index of the entry that made them**",
+            "19. **Database identity.**",
             (
                 "test_a_dropped_database_is_gone_with_its_files_and_its_name_is_free",
                 "test_members_that_crash_around_a_drop_come_back",
             ),
         ),
         Invariant(
-            "20. **An idle database**",
+            "20. **Idle databases.**",
             ("test_an_idle_database_has_no_connections_and_does_not_hold_the_log",),
         ),
         Invariant(
-            "21. **Databases are checkpointed one after the other**",
+            "21. **Sequential checkpoints.**",
             (
                 "test_checkpoints_and_snapshots_do_not_wait_for_it",
                 "test_a_long_write_of_one_database_holds_up_nobody_else",
             ),
         ),
         Invariant(
-            "22. **No file of a database is copied or checkpointed before the log is replayed**",
+            "22. **Replay before copy.**",
             (
                 "test_no_snapshot_is_taken_before_the_log_has_been_replayed",
                 "test_a_snapshot_is_installed_though_somebody_waits_for_the_replay",
             ),
         ),
         Invariant(
-            "23. **Whoever asked may give up at any await.**",
+            "23. **Cancellation safety.**",
             (
                 "test_a_copy_given_up_lets_nothing_uncovered_into_the_file",
                 "test_a_trim_given_up_is_made_good_by_the_next",
             ),
         ),
         Invariant(
-            "24. **A transaction in parts**",
+            "24. **Multi-part transactions.**",
             (
                 "test_one_transaction_in_many_entries_is_one_commit_everywhere",
                 "test_without_its_last_part_it_has_no_effect",
@@ -676,7 +676,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
         Invariant(
-            "25. **A delta rests on the page as it was right before its entry**",
+            "25. **Exact delta base.**",
             (
                 "test_a_checkpoint_torn_by_a_power_cut_leaves_what_deltas_rest_on",
                 "test_a_follower_without_the_page_a_delta_rests_on_gets_another_file",
@@ -685,17 +685,17 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("pages-under-deltas-not-saved", "delta-on-another-page-is-data"),
         ),
         Invariant(
-            "26. **No result from stale state.**",
+            "26. **No stale results.**",
             ("test_stale_members",),
             ("refusals-are-not-rechecked", "deposed-leader-moves-leadership-to-itself"),
         ),
         Invariant(
-            "27. **Catalogue changes never restart a snapshot.**",
+            "27. **Stable snapshots.**",
             ("test_starvation",),
             ("any-catalogue-change-invalidates-the-stage", "log-is-trimmed-during-an-installation"),
         ),
         Invariant(
-            "28. **Commit time.**",
+            "28. **Monotonic commit time.**",
             ("test_commit_stamps", "test_cluster_time", "test_upgrade_stamps"),
             (
                 "leader-trusts-its-own-clock",
