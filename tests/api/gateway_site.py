@@ -1,4 +1,4 @@
-"""A gateway over routes whose handlers are written here."""
+"""A JSON gateway over fake handlers, shared by the gateway tests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KEY = b'{"key":"Zm9v"}'
 
 
 class Site:
-    """A gateway over a range, a put, a lease's renewal, a watch and a snapshot."""
+    """A gateway with fake Range, LeaseKeepAlive, Watch and Snapshot handlers."""
 
     def __init__(self, origins: tuple[str, ...] = ("*",)) -> None:
         self.calls: list[Call] = []
@@ -43,7 +43,7 @@ class Site:
 
     @property
     def handled(self) -> list[tuple[str, Code]]:
-        """The calls that have ended, by method and status; none may be left."""
+        """The finished calls as (method, status). Asserts that none is still running."""
         ended = [
             (path.rpartition("/")[2], code)
             for path, begun in self.told.begun.items()
@@ -77,7 +77,7 @@ class Site:
             await send(rpc.LeaseKeepAliveResponse(ID=one.ID, TTL=10))
 
     async def watch(self, asked: AsyncIterator[Any], send: Send, _call: Call) -> None:
-        # As the real one: messages are bytes, and the end of the requests is not the end.
+        # Like the real handler, this sends bytes and outlives the request stream.
         async for one in asked:
             answer = rpc.WatchResponse(watch_id=one.create_request.watch_id, created=True)
             await send(answer.SerializeToString())

@@ -1,4 +1,4 @@
-"""Authentication that nobody has switched on."""
+"""A fake auth service for which authentication is disabled."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dqlite_py.system.audit import AuditLog
 
 
 class NoUsers:
-    """As much of `AuthService` as a gate asks without users; it is its book, too."""
+    """The part of `AuthService` that the gate uses with auth off; also its own auth cache."""
 
     is_off = True
 
@@ -27,6 +27,6 @@ class NoUsers:
 
 
 def gate_of(replica: Any, election_timeout_s: float) -> Gate:
-    """Return the gate of a member without users."""
+    """Return the access gate of a member on which authentication is disabled."""
     users: Any = NoUsers()
     return Gate(users, replica, election_timeout_s=election_timeout_s)

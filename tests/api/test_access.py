@@ -1,4 +1,4 @@
-"""Who may make which call."""
+"""The access level of every route, and its enforcement on a lagging member."""
 
 from __future__ import annotations
 
@@ -100,32 +100,32 @@ def every_route() -> dict[str, Route]:
     return table([*served, *reflection.routes(route.path for route in served)])
 
 
-def test_each_call_is_open_to_whom_it_should_be() -> None:
+def test_each_route_has_the_expected_access_level() -> None:
     found = {path: route.access for path, route in every_route().items() if path != ALARM}
     assert found == {f"/{path}": access for access, paths in EXPECTED.items() for path in paths}
 
 
-def test_every_method_of_etcd_is_among_them() -> None:
+def test_every_etcd_method_has_a_route() -> None:
     described = rpc.DESCRIPTOR.services_by_name.items()
     methods = {f"/etcdserverpb.{name}/{one.name}" for name, has in described for one in has.methods}
     assert methods <= every_route().keys()
 
 
-def test_alarms_are_for_any_user_to_see_and_for_root_to_change() -> None:
+def test_any_user_may_list_alarms_and_only_root_may_change_them() -> None:
     access: Any = every_route()[ALARM].access
     assert access(rpc.AlarmRequest(action=rpc.AlarmRequest.GET)) is Access.USER
     assert access(rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE)) is Access.ROOT
     assert access(rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE)) is Access.ROOT
 
 
-def test_a_call_of_which_nobody_says_who_may_make_it_can_not_be_served() -> None:
+def test_a_route_requires_an_access_level() -> None:
     incomplete: Any = route
     with pytest.raises(TypeError, match="access"):
         incomplete("/etcdserverpb.KV/Put", None)
 
 
 class Lagging:
-    """What a member knows of users that has not heard the latest: here they are switched on."""
+    """The auth service of a lagging member, whose stale state has authentication enabled."""
 
     is_off = False
 
@@ -150,7 +150,7 @@ class Lagging:
 
 
 @pytest.mark.parametrize("method", ["KV/Put", "Cluster/MemberList", "Cluster/MemberAdd"])
-def test_nobody_is_refused_for_users_that_are_switched_off_already(method: str) -> None:
+def test_a_lagging_member_allows_anonymous_calls_once_auth_is_disabled(method: str) -> None:
     async def handler(_request: Any, _call: Call) -> str:
         return "done"
 
@@ -175,7 +175,7 @@ def test_nobody_is_refused_for_users_that_are_switched_off_already(method: str) 
         "dqlite.v1.SQL/DropDatabase",
     ],
 )
-def test_what_nobody_judges_later_is_not_open_where_users_are_not_known_to_be_on(
+def test_gate_only_routes_are_denied_on_a_member_unaware_that_auth_is_enabled(
     method: str,
 ) -> None:
     async def handler(_request: Any, _call: Call) -> str:

@@ -1,4 +1,4 @@
-"""Calls are counted and timed, however they come."""
+"""Metrics and slow-call logging of the call dispatcher."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WATCH = "/etcdserverpb.Watch/Watch"
 
 
 async def handler(*_: object) -> None:
-    """Nothing is asked here."""
+    """A handler that is never called."""
 
 
 ROUTES = [
@@ -53,7 +53,7 @@ def of(found: Scrape, name: str, route: Route, **more: str) -> float:
     return found.of(f"grpc_server_{name}", **labels, **more)
 
 
-def test_every_method_is_shown_with_what_became_of_its_calls() -> None:
+def test_metrics_count_the_calls_messages_and_statuses_of_every_method() -> None:
     calls = counted()
     call(calls, READ)
     call(calls, READ, Code.CANCELLED)
@@ -78,7 +78,7 @@ def test_every_method_is_shown_with_what_became_of_its_calls() -> None:
     assert "grpc_server_handling_seconds" not in found.types
 
 
-def test_durations_are_shown_when_asked_for() -> None:
+def test_extensive_metrics_add_latency_histograms() -> None:
     calls = counted(ObservingConfig(metrics="extensive"))
     call(calls, READ, taken_s=0.02)
     found = shown(calls)
@@ -88,7 +88,7 @@ def test_durations_are_shown_when_asked_for() -> None:
 
 
 @pytest.mark.parametrize(("longest", "told"), [("300ms", [0.301, 9.0]), ("5s", [9.0]), ("0", [])])
-def test_calls_that_take_longer_than_asked_for_are_logged_and_streams_are_not(
+def test_slow_unary_calls_are_logged_and_streams_are_not(
     longest: str, told: list[float], caplog: pytest.LogCaptureFixture
 ) -> None:
     calls = counted(load({"warning-unary-request-duration": longest}, {}, {}).observing)
@@ -102,7 +102,7 @@ def test_calls_that_take_longer_than_asked_for_are_logged_and_streams_are_not(
     ]
 
 
-def test_where_all_calls_are_slow_a_few_are_logged_and_all_are_counted(
+def test_slow_call_logging_is_rate_limited_but_counting_is_not(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = counted()
@@ -116,7 +116,7 @@ def test_where_all_calls_are_slow_a_few_are_logged_and_all_are_counted(
 
 
 @pytest.mark.parametrize("code", [Code.OK, Code.UNAVAILABLE, Code.CANCELLED])
-def test_defragment_is_shown_while_it_is_under_way_and_timed_however_it_ends(code: Code) -> None:
+def test_defragment_is_counted_in_flight_and_timed_with_any_status(code: Code) -> None:
     calls = counted()
     calls.begun[DEFRAGMENT] += 1
     assert (calls.under_way(DEFRAGMENT), calls.long_s[DEFRAGMENT].count) == (1, 0)
@@ -126,7 +126,7 @@ def test_defragment_is_shown_while_it_is_under_way_and_timed_however_it_ends(cod
     assert calls.long_s[DEFRAGMENT].count == 1
 
 
-def test_only_errors_without_a_text_of_their_own_are_reported() -> None:
+def test_only_internal_errors_are_reported() -> None:
     failures: list[str] = []
     calls = Calls(ROUTES, lambda path, error: failures.append(f"{path} {error}"))
     said = Refused(Code.INTERNAL, "meant so")

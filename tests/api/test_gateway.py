@@ -1,4 +1,4 @@
-"""The JSON gateway's unary calls, and what stands around it."""
+"""Unary calls of the JSON gateway, and its CORS handling."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.kit.web_client import ask, pieces, request
 
 
 @pytest.mark.parametrize("prefix", ["/v3", "/v3beta"])
-def test_a_call_is_answered_in_compact_json(prefix: str) -> None:
+def test_the_response_is_compact_json(prefix: str) -> None:
     async def scenario(site: Site) -> None:
         answer = await site.post(f"{prefix}/kv/range", KEY)
         assert answer.body == (
@@ -39,7 +39,7 @@ def test_a_call_is_answered_in_compact_json(prefix: str) -> None:
         (TimeoutError("secret"), 500, 13, "internal error"),
     ],
 )
-def test_an_error_has_etcds_form(error: Exception, status: int, code: int, text: str) -> None:
+def test_errors_have_etcds_format(error: Exception, status: int, code: int, text: str) -> None:
     async def scenario(site: Site) -> None:
         site.error = error
         answer = await site.post("/v3/kv/range", KEY)
@@ -53,7 +53,7 @@ def test_an_error_has_etcds_form(error: Exception, status: int, code: int, text:
 
 
 @pytest.mark.parametrize("body", [b"{", b"[]", b'{"key":5}', b'{"key":"\xff"}', b'{"limit":"x"}'])
-def test_what_is_no_request_is_refused_and_is_no_call(body: bytes) -> None:
+def test_a_malformed_body_is_rejected_before_the_call_starts(body: bytes) -> None:
     async def scenario(site: Site) -> None:
         answer = await site.post("/v3/kv/range", body)
         assert (answer.status, answer.json()["code"]) == (400, 3)
@@ -71,7 +71,7 @@ def test_no_body_is_an_empty_request() -> None:
 
 def test_large_requests_are_refused() -> None:
     async def scenario(site: Site) -> None:
-        value = b'{"key":"' + b"AAAA" * 350 + b'"}'  # 1,050 bytes in 1,400 of text
+        value = b'{"key":"' + b"AAAA" * 350 + b'"}'  # 1,050 bytes as 1,400 characters of base64
         answer = await site.post("/v3/kv/range", value)
         text = "grpc: received message larger than max (1053 vs. 1000)"
         assert (answer.status, answer.json()["message"]) == (429, text)
@@ -81,7 +81,7 @@ def test_large_requests_are_refused() -> None:
     assert with_site(scenario).handled == []
 
 
-def test_unknown_paths_methods_and_services_are_told_apart() -> None:
+def test_unknown_paths_methods_and_services_get_distinct_errors() -> None:
     async def scenario(site: Site) -> None:
         answer = await site.post("/v3/kv/nothing")
         error = {"error": "Not Found", "code": 5, "message": "Not Found"}
@@ -138,7 +138,7 @@ def test_a_timeout_is_the_calls_deadline(timeout: str, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("timeout", ["", "5", "S", "5x", "-1S", "1.5S", "123456789S", "\u0661S"])
-def test_what_is_no_timeout_is_refused(timeout: str) -> None:
+def test_an_invalid_timeout_is_rejected(timeout: str) -> None:
     async def scenario(site: Site) -> None:
         answer = await site.post("/v3/kv/range", KEY, grpc_timeout=timeout)
         assert (answer.status, answer.json()["code"]) == (400, 3)
@@ -147,7 +147,7 @@ def test_what_is_no_timeout_is_refused(timeout: str) -> None:
     with_site(scenario)
 
 
-def test_a_client_that_goes_cancels_the_call() -> None:
+def test_a_client_disconnect_cancels_the_call() -> None:
     async def scenario(site: Site) -> None:
         async with asyncio.TaskGroup() as group:
             task = group.create_task(site.post("/v3/kv/range", b'{"limit":99}'))
@@ -158,8 +158,8 @@ def test_a_client_that_goes_cancels_the_call() -> None:
     assert with_site(scenario).handled == [("Range", Code.CANCELLED)]
 
 
-# --- beside the pages --------------------------------------------------------------------------
-def test_scripts_of_any_origin_may_call_if_so_configured() -> None:
+# --- the gateway inside WebApp --------------------------------------------------------------------
+def test_cors_allows_any_origin_if_configured() -> None:
     async def scenario(site: Site) -> None:
         app = WebApp({}, site.gateway, ANY_ORIGIN)
         answer = await ask(app, request("/v3/kv/range", KEY))
@@ -174,7 +174,7 @@ def test_scripts_of_any_origin_may_call_if_so_configured() -> None:
     with_site(scenario)
 
 
-def test_scripts_of_other_origins_may_not() -> None:
+def test_cors_headers_are_omitted_for_other_origins() -> None:
     async def scenario(site: Site) -> None:
         app = WebApp({}, site.gateway, ("http://a",))
         own = await ask(app, request("/v3/kv/range", KEY, headers={"origin": "http://a"}))
@@ -194,6 +194,6 @@ def test_without_a_gateway_its_paths_do_not_exist() -> None:
     with_site(scenario)
 
 
-def test_every_path_names_a_method_once() -> None:
-    assert len(METHODS) == 51  # 48 methods with a path, three of them with two
+def test_the_path_table_covers_48_methods() -> None:
+    assert len(METHODS) == 51  # three of the 48 methods have two paths
     assert len(set(METHODS.values())) == 48

@@ -1,4 +1,4 @@
-"""Large messages are turned into JSON, and out of it, beside the event loop."""
+"""Large messages are converted to and from JSON in a worker thread."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KEY_BYTES = 300
         ("/v3/lease/keepalive", 1, True),
     ],
 )
-def test_large_messages_do_not_hold_up_the_loop(
+def test_large_messages_are_converted_off_the_event_loop(
     monkeypatch: pytest.MonkeyPatch, path: str, limit_bytes: int, aside: bool
 ) -> None:
     threads: list[tuple[str, bool]] = []

@@ -1,4 +1,4 @@
-"""What streams of JSON leave incomplete counts against what all incomplete requests may hold."""
+"""Incomplete JSON objects of streams count against the server's memory budget."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BEGUN = b'{"ID":1,"unknown":"' + b"x" * 150
 
 
 class Stream:
-    """A stream of renewals whose pieces the test sends."""
+    """A LeaseKeepAlive stream whose body the test sends chunk by chunk."""
 
     def __init__(self, site: Site, budget: Budget) -> None:
         self._pieces: asyncio.Queue[bytes] = asyncio.Queue()
@@ -36,7 +36,7 @@ class Stream:
             yield piece
 
 
-def test_the_oldest_incomplete_object_gives_way() -> None:
+def test_the_oldest_incomplete_object_is_evicted() -> None:
     async def scene() -> None:
         site, budget = Site(), Budget(SIZE_BYTES)
         idle, busy = Stream(site, budget), Stream(site, budget)
@@ -53,7 +53,7 @@ def test_the_oldest_incomplete_object_gives_way() -> None:
     asyncio.run(scene())
 
 
-def test_whole_objects_hold_nothing() -> None:
+def test_complete_objects_release_their_budget() -> None:
     async def scene() -> None:
         budget = Budget(SIZE_BYTES)
         stream = Stream(Site(), budget)

@@ -1,4 +1,4 @@
-"""The JSON gateway's calls that stream."""
+"""Streaming calls of the JSON gateway."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.kit.fake_transport import settle
 from tests.kit.web_client import RecordedAnswer, pieces, request
 
 
-def test_a_stream_answers_each_request_in_a_line() -> None:
+def test_a_stream_sends_one_line_per_response() -> None:
     async def scenario(site: Site) -> None:
         answer = await site.post("/v3/lease/keepalive", pieces(b'{"ID":5}{"I', b'D":"7"}'))
         assert answer.body == (
@@ -33,7 +33,7 @@ def test_a_stream_without_requests_is_empty() -> None:
     with_site(scenario)
 
 
-def test_a_line_is_sent_before_the_next_request_is_there() -> None:
+def test_a_response_is_sent_before_the_next_request_arrives() -> None:
     more = asyncio.Event()
 
     async def slowly() -> AsyncIterator[bytes]:
@@ -55,7 +55,7 @@ def test_a_line_is_sent_before_the_next_request_is_there() -> None:
     with_site(scenario)
 
 
-def test_a_watch_goes_on_after_its_requests_until_the_client_goes() -> None:
+def test_a_watch_outlives_its_requests_until_the_client_disconnects() -> None:
     async def scenario(site: Site) -> None:
         answer = RecordedAnswer()
         asked = request("/v3/watch", b'{"create_request":{"watch_id":3}}')
@@ -68,7 +68,7 @@ def test_a_watch_goes_on_after_its_requests_until_the_client_goes() -> None:
     assert with_site(scenario).handled == [("Watch", Code.CANCELLED)]
 
 
-def test_an_error_before_the_first_message_is_the_answer() -> None:
+def test_an_error_before_the_first_message_sets_the_http_status() -> None:
     async def scenario(site: Site) -> None:
         answer = await site.post("/v3/lease/keepalive", b'{"ID":13}')
         assert (answer.status, answer.json()["code"]) == (404, 5)
@@ -108,7 +108,7 @@ def test_a_deadline_ends_a_stream_with_an_error() -> None:
 
 
 @pytest.mark.parametrize("body", [b"x", b"[]", b'{"ID":true}', b"{"])
-def test_a_stream_that_does_not_begin_with_a_request_is_no_call(body: bytes) -> None:
+def test_a_malformed_first_request_is_rejected_before_the_call_starts(body: bytes) -> None:
     async def scenario(site: Site) -> None:
         answer = await site.post("/v3/lease/keepalive", body)
         assert (answer.status, answer.json()["code"]) == (400, 3)
@@ -117,7 +117,7 @@ def test_a_stream_that_does_not_begin_with_a_request_is_no_call(body: bytes) -> 
 
 
 @pytest.mark.parametrize("rest", [b"x", b'{"ID":true}', b"{"])
-def test_what_is_no_request_later_ends_the_stream_with_an_error(rest: bytes) -> None:
+def test_a_malformed_later_request_ends_the_stream_with_an_error(rest: bytes) -> None:
     async def scenario(site: Site) -> None:
         answer = await site.post("/v3/lease/keepalive", b'{"ID":5}' + rest)
         result, error = answer.lines()
@@ -127,7 +127,7 @@ def test_what_is_no_request_later_ends_the_stream_with_an_error(rest: bytes) -> 
     assert with_site(scenario).handled == [("LeaseKeepAlive", Code.INVALID_ARGUMENT)]
 
 
-def test_a_body_that_breaks_off_is_the_servers_to_answer() -> None:
+def test_a_broken_body_propagates_to_the_http_server() -> None:
     async def broken() -> AsyncIterator[bytes]:
         yield b'{"ID":5}'
         raise BodyUnusable(400, "bad chunk")

@@ -1,4 +1,4 @@
-"""Real routes with fake services on a client port, spoken to by grpcio's client."""
+"""The real routes with fake services on a client port, called through grpcio."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def no_pages(request: WebRequest, response: WebResponse) -> None:
 
 
 class Services:
-    """The key-value and lease services, answering as ``outcome`` says."""
+    """Fake KV, Lease and Maintenance services, which raise ``outcome`` if it is set."""
 
     revision = 5
     alarms = frozenset({(11, rpc.NOSPACE)})
@@ -211,7 +211,7 @@ async def refused(call: Awaitable[Any]) -> tuple[str, str]:
     return caught.value.code().name, caught.value.details() or ""
 
 
-def test_answers_carry_ids_and_term_of_the_answering_member() -> None:
+def test_response_headers_carry_the_ids_and_term_of_the_member() -> None:
     async def scenario(world: Served) -> None:
         response = await world.call(*RANGE)
         assert response.count == 3
@@ -224,7 +224,7 @@ def test_answers_carry_ids_and_term_of_the_answering_member() -> None:
     served(scenario)
 
 
-def test_a_large_answer_arrives_whole() -> None:
+def test_a_large_response_arrives_intact() -> None:
     async def scenario(world: Served) -> None:
         request = rpc.RangeRequest(key=b"a", range_end=b"b")
         for compression in (grpc.Compression.NoCompression, grpc.Compression.Gzip):
@@ -245,7 +245,7 @@ def test_every_error_of_the_table_arrives_with_its_code_and_text() -> None:
     served(scenario)
 
 
-def test_an_unknown_error_is_internal_tells_nothing_and_is_reported_once() -> None:
+def test_an_unknown_error_is_internal_hides_its_details_and_is_reported_once() -> None:
     async def scenario(world: Served) -> None:
         world.services.outcome = ValueError("secret")
         assert await refused(world.call(*PUT)) == ("INTERNAL", "internal error")
@@ -275,7 +275,7 @@ def test_requests_up_to_two_mebibytes_are_received_and_larger_ones_are_not() -> 
     served(scenario)
 
 
-def test_hasleader_is_refused_at_once_without_a_leader() -> None:
+def test_hasleader_fails_immediately_without_a_leader() -> None:
     async def scenario(world: Served) -> None:
         world.replica.leader_id = 0
         call = world.call(*RANGE, metadata=(("hasleader", "true"),))
@@ -329,7 +329,7 @@ def test_a_learner_serves_status_and_serializable_range_only() -> None:
     served(scenario)
 
 
-def test_keepalives_are_answered_one_by_one_until_an_error_ends_the_stream() -> None:
+def test_keepalives_get_responses_until_an_error_ends_the_stream() -> None:
     async def scenario(world: Served) -> None:
         stream = world.stream("/etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveResponse)
         for lease_id in (4, 5):
@@ -360,7 +360,7 @@ def test_members_with_unusable_peer_urls_are_refused(url: str) -> None:
     served(scenario)
 
 
-def test_a_change_of_an_unknown_member_names_the_member_before_the_urls() -> None:
+def test_member_update_reports_an_unknown_member_before_invalid_urls() -> None:
     async def scenario(world: Served) -> None:
         path = "/etcdserverpb.Cluster/MemberUpdate"
         call = world.call(path, rpc.MemberUpdateRequest(ID=99), rpc.MemberUpdateResponse)
@@ -413,7 +413,7 @@ def test_a_second_server_on_the_same_port_is_refused_in_one_line() -> None:
     asyncio.run(main())
 
 
-def test_the_table_covers_every_error_a_request_can_meet() -> None:
+def test_the_status_table_covers_every_request_error() -> None:
     covered = {cls for cls in DqliteError.registry.values() if set(cls.__mro__) & set(STATUS)}
     requests = [DqliteError.registry[name] for name in ("RequestRefused", "OutcomeUnknown")]
     missing = {
@@ -421,5 +421,5 @@ def test_the_table_covers_every_error_a_request_can_meet() -> None:
         for cls in DqliteError.registry.values()
         if any(issubclass(cls, root) and cls is not root for root in requests)
     } - covered
-    # SQL of our own that SQLite refuses is a fault of this program: INTERNAL, and reported.
+    # If SQLite rejects the server's own SQL, that is a bug: INTERNAL, and reported.
     assert missing == {StatementFailed, OutOfMemory}

@@ -1,4 +1,4 @@
-"""The HTTP side, spoken to over real sockets with bytes and with the standard library's client."""
+"""The health, version and metrics pages, requested over real sockets."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Site:
         raise ValueError("secret")
 
     async def exchange(self, data: bytes) -> bytes:
-        """Send bytes, return all that comes back until the server closes."""
+        """Send bytes, and return everything received until the server closes."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         writer.write(data)
         async with asyncio.timeout(TIMEOUT_S):
@@ -105,7 +105,7 @@ def test_without_a_leader_only_the_local_check_is_healthy() -> None:
     serving(scenario)
 
 
-def test_a_failing_quorum_read_is_named() -> None:
+def test_a_failed_linearizable_read_is_reported_with_its_reason() -> None:
     async def scenario(site: Site) -> None:
         site.replica.barrier_error = LeaderChanged()
         status, _, body = await site.get("/health")
@@ -119,7 +119,7 @@ def test_a_failing_quorum_read_is_named() -> None:
     serving(scenario)
 
 
-def test_each_check_has_a_path_of_its_own() -> None:
+def test_each_check_has_its_own_path() -> None:
     async def scenario(site: Site) -> None:
         site.replica.barrier_error = LeaderChanged()
         assert (await site.get("/readyz/serializable_read"))[::2] == (200, b"ok\n")
@@ -160,7 +160,7 @@ def test_a_learner_is_alive_but_not_ready() -> None:
     serving(scenario)
 
 
-def test_an_alarm_is_bad_health_unless_excluded() -> None:
+def test_an_alarm_fails_the_health_check_unless_excluded() -> None:
     async def scenario(site: Site) -> None:
         site.store.alarms = frozenset({(11, rpc.NOSPACE)})
         status, _, body = await site.get("/health")
@@ -175,7 +175,7 @@ def test_an_alarm_is_bad_health_unless_excluded() -> None:
     serving(scenario)
 
 
-def test_the_version_is_plain_numbers() -> None:
+def test_versions_are_plain_numbers() -> None:
     async def scenario(site: Site) -> None:
         _, _, body = await site.get("/version")
         versions = json.loads(body)
@@ -190,7 +190,7 @@ def unknown() -> float:
     raise ReadInterrupted
 
 
-def test_metrics_show_what_is_bound_and_what_was_counted() -> None:
+def test_the_metrics_page_shows_bound_series_and_call_counts() -> None:
     async def scenario(site: Site) -> None:
         fsyncs = Histogram()
         fsyncs.observe(0.003)
@@ -230,7 +230,7 @@ def test_unknown_paths_methods_and_bad_requests_are_refused() -> None:
     serving(scenario)
 
 
-def test_a_page_that_fails_says_so_to_the_operator_only() -> None:
+def test_a_failing_page_is_reported_but_hides_its_error_from_the_client() -> None:
     async def scenario(site: Site) -> None:
         status, _, body = await site.get("/broken")
         assert (status, body) == (500, b"internal error\n")
@@ -262,10 +262,10 @@ def test_a_taken_port_is_refused_in_one_line() -> None:
     serving(scenario)
 
 
-def test_sql_of_a_program_that_was_replaced_is_for_another_server(
+def test_sql_over_http_returns_503_if_its_modules_were_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setitem(sys.modules, "dqlite_py.api.rqlite", None)  # as if it did not fit
+    monkeypatch.setitem(sys.modules, "dqlite_py.api.rqlite", None)  # makes the import fail
     pages = SqlPages({}, Mock(), Mock(), 1000)
     with pytest.raises(BodyUnusable) as refused:
         asyncio.run(pages(request("/db/execute"), RecordedAnswer()))

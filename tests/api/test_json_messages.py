@@ -1,4 +1,4 @@
-"""Messages as JSON: what is sent and what is taken, with protobuf's own mapping as an oracle."""
+"""Conversion of messages to and from JSON, with protobuf's own mapping as the oracle."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ TYPES: list[type[Message]] = [
 ]
 
 
-def test_what_is_sent_has_etcds_form() -> None:
+def test_output_has_etcds_format() -> None:
     header = rpc.ResponseHeader(cluster_id=2**64 - 1, revision=2)
     pair = kv_pb2.KeyValue(key=b"foo", value=b"\xff\xfe", mod_revision=2, lease=-5)
     event = kv_pb2.Event(type=kv_pb2.Event.DELETE, kv=pair)
@@ -45,12 +45,12 @@ def test_what_is_sent_has_etcds_form() -> None:
     )
 
 
-def test_what_is_unset_or_zero_is_left_out_but_an_empty_message_is_not() -> None:
+def test_zero_fields_are_omitted_but_an_empty_message_is_not() -> None:
     assert to_json(rpc.RangeResponse(header=rpc.ResponseHeader(), count=0)) == '{"header":{}}'
     assert to_json(rpc.DefragmentResponse()) == "{}"
 
 
-def test_small_numbers_are_numbers_and_text_is_not_escaped() -> None:
+def test_32_bit_integers_are_numbers_and_unicode_is_not_escaped() -> None:
     assert to_json(rpc.HashResponse(hash=2**32 - 1)) == '{"hash":4294967295}'
     assert to_json(rpc.WatchResponse(cancel_reason='"ü&<"')) == '{"cancel_reason":"\\"ü&<\\""}'
 
@@ -81,7 +81,7 @@ def test_small_numbers_are_numbers_and_text_is_not_escaped() -> None:
         (' {"limit":1} {"limit":2}', rpc.RangeRequest(limit=1)),
     ],
 )
-def test_what_is_taken(text: str, expected: Message) -> None:
+def test_valid_input_is_parsed(text: str, expected: Message) -> None:
     assert from_json(text, rpc.RangeRequest) == expected
 
 
@@ -127,7 +127,7 @@ def test_an_empty_member_of_a_oneof_is_set() -> None:
         "[" * 100_000,
     ],
 )
-def test_what_is_refused(text: str) -> None:
+def test_invalid_input_is_rejected(text: str) -> None:
     with pytest.raises(MalformedJson) as caught:
         from_json(text, rpc.RangeRequest)
     assert len(caught.value.reason) < 200
@@ -142,18 +142,18 @@ def test_what_is_refused(text: str) -> None:
         '{"success":[{"request_txn":' * 60 + "{}" + "}]}" * 60,
     ],
 )
-def test_nested_messages_are_refused_too(text: str) -> None:
+def test_invalid_nested_messages_are_rejected(text: str) -> None:
     with pytest.raises(MalformedJson):
         from_json(text, rpc.TxnRequest)
 
 
-def test_the_place_of_the_mistake_is_named() -> None:
+def test_the_error_names_the_path_of_the_invalid_field() -> None:
     with pytest.raises(MalformedJson) as caught:
         from_json('{"success":[{"request_put":{"key":"!"}}]}', rpc.TxnRequest)
     assert caught.value.reason == "success: request_put: key: illegal base64 data"
 
 
-# --- chance ------------------------------------------------------------------------------------
+# --- random messages ------------------------------------------------------------------------------
 def filled(random: Random, message: Message, depth: int = 0) -> Message:
     """Set random fields of a message to random values."""
     for field in message.DESCRIPTOR.fields:
@@ -191,7 +191,7 @@ def scalar(random: Random, field: FieldDescriptor) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_messages_survive_the_way_through_json_and_protobuf_reads_the_same(seed: int) -> None:
+def test_random_messages_round_trip_and_agree_with_protobuf(seed: int) -> None:
     random = Random(seed)
     kind = random.choice(TYPES)
     message = filled(random, kind())
@@ -203,7 +203,7 @@ def test_messages_survive_the_way_through_json_and_protobuf_reads_the_same(seed:
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_damaged_json_is_refused_or_read_as_protobuf_reads_it(seed: int) -> None:
+def test_damaged_json_is_rejected_or_parsed_as_by_protobuf(seed: int) -> None:
     random = Random(seed)
     kind = random.choice(TYPES)
     text = bytearray(to_json(filled(random, kind())).encode())
@@ -220,7 +220,7 @@ def test_damaged_json_is_refused_or_read_as_protobuf_reads_it(seed: int) -> None
     assert message == json_format.ParseDict(value or {}, kind(), ignore_unknown_fields=True)
 
 
-def test_base64_is_whole() -> None:
+def test_base64_covers_all_byte_values() -> None:
     value = bytes(range(256))
     text = json.dumps({"key": base64.b64encode(value).decode()})
     assert from_json(text, rpc.RangeRequest).key == value

@@ -1,4 +1,4 @@
-"""A stream of JSON objects is cut where they end, however it arrives."""
+"""Splitting of a stream of JSON objects, for any chunk boundaries."""
 
 from __future__ import annotations
 
@@ -32,12 +32,14 @@ def split(*data: bytes, most_bytes: int = 1000) -> list[str]:
         ('{"ü":"ü"}'.encode(), ['{"ü":"ü"}']),
     ],
 )
-def test_objects_are_found_whole_and_byte_by_byte(data: bytes, expected: list[str]) -> None:
+def test_objects_are_split_from_one_chunk_and_from_single_bytes(
+    data: bytes, expected: list[str]
+) -> None:
     assert split(data) == expected
     assert split(*[bytes((byte,)) for byte in data]) == expected
 
 
-def test_an_object_is_there_as_soon_as_its_last_byte_is() -> None:
+def test_an_object_is_yielded_as_soon_as_it_is_complete() -> None:
     splitter = ObjectSplitter(1000)
     assert list(splitter.feed(b'{"a":1')) == []
     assert list(splitter.feed(b"}{")) == ['{"a":1}']
@@ -47,24 +49,24 @@ def test_an_object_is_there_as_soon_as_its_last_byte_is() -> None:
 @pytest.mark.parametrize(
     "data", [b"x", b"{}x", b"[]", b"1", b"{}\xff", b'{"a":"\xff"}', b"{", b'{"a']
 )
-def test_anything_else_is_refused(data: bytes) -> None:
+def test_input_that_is_not_a_sequence_of_objects_is_rejected(data: bytes) -> None:
     with pytest.raises(MalformedJson):
         split(data)
 
 
 @pytest.mark.parametrize("data", [b'{"a":"' + b"x" * 100, b'{"a":"' + b"x" * 100 + b'"}'])
-def test_an_object_may_not_be_too_large(data: bytes) -> None:
+def test_an_oversized_object_is_rejected(data: bytes) -> None:
     with pytest.raises(MalformedJson) as caught:
         split(data, most_bytes=100)
     assert "100 bytes" in caught.value.reason
 
 
-def test_many_small_objects_are_not_one_large_one() -> None:
+def test_the_size_limit_applies_to_each_object_separately() -> None:
     assert len(split(b"{}" * 1000, most_bytes=10)) == 1000
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_random_objects_in_random_pieces(seed: int) -> None:
+def test_random_objects_in_random_chunks(seed: int) -> None:
     random = Random(seed)
     values = [
         {"k": "".join(random.choice('{}[]"\\a é') for _ in range(9)), "n": [random.random(), {}]}

@@ -1,4 +1,4 @@
-"""Streams that ask for a leader, on virtual time: one watch over all of them."""
+"""Streams with `hasleader` end when the leader is lost. The tests run on virtual time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ASKING = Call({"hasleader": "true"})
 
 
 def streams(scenario: Callable[[FakeReplica, Callable[[Call], Any]], Awaitable[None]]) -> None:
-    """Run a scenario with a function that makes an endless stream of a call."""
+    """Run a scenario, giving it a function that starts an endless stream for a call."""
 
     async def endless(*_: Any) -> None:
         await asyncio.get_running_loop().create_future()
@@ -34,7 +34,7 @@ def streams(scenario: Callable[[FakeReplica, Callable[[Call], Any]], Awaitable[N
     run_virtual(main)
 
 
-def test_all_end_after_three_timeouts_without_a_leader_and_none_that_does_not_ask() -> None:
+def test_only_hasleader_streams_end_after_three_leaderless_timeouts() -> None:
     async def scenario(replica: FakeReplica, stream: Callable[[Call], Any]) -> None:
         asking = [stream(ASKING) for _ in range(100)]
         other = stream(Call())
@@ -50,7 +50,7 @@ def test_all_end_after_three_timeouts_without_a_leader_and_none_that_does_not_as
     streams(scenario)
 
 
-def test_a_leader_in_between_begins_the_count_again() -> None:
+def test_a_returning_leader_resets_the_count() -> None:
     async def scenario(replica: FakeReplica, stream: Callable[[Call], Any]) -> None:
         asking = stream(ASKING)
         await asyncio.sleep(0)
@@ -65,7 +65,7 @@ def test_a_leader_in_between_begins_the_count_again() -> None:
     streams(scenario)
 
 
-def test_a_client_that_leaves_is_no_lost_leader_and_the_last_one_ends_the_watch() -> None:
+def test_cancelled_streams_stay_cancelled_and_the_last_one_stops_the_timer() -> None:
     async def scenario(replica: FakeReplica, stream: Callable[[Call], Any]) -> None:
         asking = [stream(ASKING) for _ in range(3)]
         await asyncio.sleep(TIMEOUT_S / 2)
@@ -80,7 +80,7 @@ def test_a_client_that_leaves_is_no_lost_leader_and_the_last_one_ends_the_watch(
         await asyncio.sleep(0)
         replica.leader_id = 0
         await asyncio.sleep(2.5 * TIMEOUT_S)
-        assert not late.done()  # what was before it came is not counted
+        assert not late.done()  # leaderless time before the stream began does not count
         late.cancel()
 
     streams(scenario)

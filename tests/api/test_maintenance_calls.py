@@ -49,7 +49,7 @@ def test_only_the_leader_moves_leadership() -> None:
     served(scenario)
 
 
-def test_leadership_is_moved_to_nobody_who_is_not_named() -> None:
+def test_move_leader_requires_a_target() -> None:
     async def scenario(world: Served) -> None:
         path = "/etcdserverpb.Maintenance/MoveLeader"
         call = world.call(path, rpc.MoveLeaderRequest(), rpc.MoveLeaderResponse)
@@ -59,7 +59,7 @@ def test_leadership_is_moved_to_nobody_who_is_not_named() -> None:
     served(scenario)
 
 
-def test_a_leadership_that_nobody_takes_is_told_in_etcds_words() -> None:
+def test_a_transfer_timeout_has_etcds_message() -> None:
     async def scenario(world: Served) -> None:
         async def too_slow(_target_id: int) -> None:
             raise RequestTimeout
@@ -73,7 +73,7 @@ def test_a_leadership_that_nobody_takes_is_told_in_etcds_words() -> None:
     served(scenario)
 
 
-def test_upkeep_answers_have_the_headers_that_etcds_have() -> None:
+def test_maintenance_responses_have_the_same_headers_as_etcds() -> None:
     async def scenario(world: Served) -> None:
         path = "/etcdserverpb.Maintenance/"
         answer = await world.call(path + "Hash", rpc.HashRequest(), rpc.HashResponse)
@@ -89,7 +89,7 @@ def test_upkeep_answers_have_the_headers_that_etcds_have() -> None:
 
 
 class Copies:
-    """Copies of an image that come in pieces of ``piece_bytes``."""
+    """Fake database copies of ``image`` that are read in chunks; counts the open ones."""
 
     def __init__(self, image: bytes, piece_bytes: int) -> None:
         self.image = image
@@ -118,9 +118,9 @@ async def snapshot(world: Served) -> AsyncIterator[rpc.SnapshotResponse]:
         yield piece
 
 
-def test_a_snapshot_is_the_image_in_pieces_and_then_its_digest() -> None:
+def test_a_snapshot_is_the_file_in_chunks_followed_by_its_digest() -> None:
     async def scenario(world: Served) -> None:
-        image = bytes(range(256)) * 16 * 41  # 41 pages: no multiple of a piece
+        image = bytes(range(256)) * 16 * 41  # 41 pages: not a multiple of the chunk size
         copies = Copies(image, 64 * 1024)
         world.replica.copy_primary = copies.copy  # type: ignore[attr-defined]
         pieces = [piece async for piece in snapshot(world)]
@@ -137,7 +137,7 @@ def test_a_snapshot_is_the_image_in_pieces_and_then_its_digest() -> None:
     served(scenario)
 
 
-def test_a_client_that_leaves_a_snapshot_gives_the_copy_back() -> None:
+def test_a_disconnect_during_a_snapshot_releases_the_copy() -> None:
     async def scenario(world: Served) -> None:
         copies = Copies(bytes(8 << 20), 1 << 20)
         world.replica.copy_primary = copies.copy  # type: ignore[attr-defined]
@@ -152,7 +152,7 @@ def test_a_client_that_leaves_a_snapshot_gives_the_copy_back() -> None:
     served(scenario)
 
 
-def test_a_client_that_does_not_read_a_snapshot_loses_it() -> None:
+def test_a_stalled_snapshot_is_aborted_and_releases_the_copy() -> None:
     async def main() -> None:
         replica, copies = FakeReplica(), Copies(bytes(1 << 20), 1 << 20)
         replica.copy_primary = copies.copy  # type: ignore[attr-defined]

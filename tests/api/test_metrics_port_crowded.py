@@ -1,4 +1,4 @@
-"""Whoever holds connections to a metrics port open does not keep a liveness probe out."""
+"""Idle connections to the metrics port cannot lock out a liveness probe."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def asked(port: int, text: bytes) -> tuple[bytes, asyncio.StreamWriter]:
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 @pytest.mark.parametrize("text", [REQUEST, REQUEST[:9], b""], ids=["idle", "half", "silent"])
-def test_a_probe_takes_the_place_of_who_has_no_use_for_it(
+def test_a_probe_evicts_an_idle_connection(
     run: Callable[[Coroutine[Any, Any, None]], None], text: bytes
 ) -> None:
     async def scene() -> None:

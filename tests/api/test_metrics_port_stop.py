@@ -1,4 +1,4 @@
-"""A metrics port that has stopped serves nobody whose TLS handshake was still under way."""
+"""A stopped metrics port does not serve a client that was still in its TLS handshake."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.kit.pki import Authority
 
 
 class Handshake:
-    """A client's TLS, step by step."""
+    """A TLS client handshake that the test advances step by step."""
 
     def __init__(self, authority: Authority) -> None:
         self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -25,7 +25,7 @@ class Handshake:
         self.tls = context.wrap_bio(self.incoming, self.outgoing, server_hostname="127.0.0.1")
 
     def step(self) -> bytes:
-        """Go on as far as possible; return what is to be sent."""
+        """Advance the handshake as far as possible, and return the bytes to send."""
         try:
             self.tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -36,14 +36,14 @@ class Handshake:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_handshake_that_ends_after_the_stop_is_for_nothing(
+def test_a_handshake_that_completes_after_the_stop_is_not_served(
     run: Callable[[Coroutine[Any, Any, None]], None], tmp_path: Path
 ) -> None:
     authority = Authority(tmp_path)
     pair = authority.issue("server")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pair.certificate, pair.key)
-    context.num_tickets = 0  # nothing may come from the server by itself
+    context.num_tickets = 0  # the server must send nothing unprompted
 
     async def scene() -> None:
         server = HttpServer(no_page, failed)

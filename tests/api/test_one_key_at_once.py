@@ -1,4 +1,4 @@
-"""A client with one read at a time is answered within the turn that brought it."""
+"""The fast path for a single-key Range responds in the same event loop iteration."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.kit.single_auth import SingleAuth
 from tests.kit.single_etcd import SingleEtcd
 
 
-def test_one_key_is_read_at_once_and_alike() -> None:
+def test_the_single_key_fast_path_matches_the_general_path() -> None:
     etcd = SingleEtcd()
     etcd.put(b"a", b"1")
     etcd.put(b"large", bytes(20_000))
@@ -35,7 +35,7 @@ def test_one_key_is_read_at_once_and_alike() -> None:
         assert at_once(key=b"a", range_end=b"b") is None
         assert await at_once(key=b"a") == wanted, "another came in the same turn"
         await asyncio.sleep(0)
-        await at_once(key=b"large")  # others came with the last one
+        await at_once(key=b"large")  # the previous iteration had several reads
         large = at_once(key=b"large")
         assert large.done()
         assert (await large).kvs[0].value == bytes(20_000)
@@ -45,7 +45,7 @@ def test_one_key_is_read_at_once_and_alike() -> None:
     asyncio.run(main())
 
 
-def test_a_call_that_is_left_to_its_handler_is_counted_there() -> None:
+def test_a_call_that_the_fast_path_declines_is_counted_once() -> None:
     etcd = SingleEtcd()
     gate = Gate(SingleAuth().auth)
     (read,) = gate.guard(routes(etcd.kv, HeaderFiller(etcd.replica))[:1])

@@ -1,4 +1,4 @@
-"""Each commit of the source is a version of its own, however it is checked out."""
+"""The version includes the commit, for every kind of Git checkout."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def test_a_checkout_has_its_commit_in_its_version(tmp_path: Path) -> None:
     assert of_source(source) == first
 
 
-def test_a_program_that_holds_a_copy_does_not_give_it_its_own_commit(tmp_path: Path) -> None:
+def test_a_vendored_copy_does_not_use_the_commit_of_its_host_project(tmp_path: Path) -> None:
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "shop"\n')
     (tmp_path / ".git").mkdir()
     (tmp_path / ".git" / "HEAD").write_text("0" * 40)
     assert of_source(tmp_path) == RELEASE
 
 
-def test_a_package_has_the_version_of_its_record(tmp_path: Path) -> None:
+def test_an_installed_package_has_the_version_of_its_dist_info(tmp_path: Path) -> None:
     assert installed(tmp_path) == RELEASE == installed(tmp_path / "away")
     (tmp_path / "dqlite_py-0.1.0+g907b57e.dist-info").mkdir()
     assert installed(tmp_path) == "0.1.0+g907b57e"

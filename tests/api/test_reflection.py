@@ -17,7 +17,7 @@ VERSIONS = sorted(reflection.VERSIONS)
 
 
 def ask(version: str, *fields: dict[str, Any]) -> list[Any]:
-    """Return the answers to requests on one stream."""
+    """Send requests on one reflection stream, and return the responses."""
     route = table(reflection.routes(PATHS))[reflection.METHOD.format(version)]
     answers: list[Any] = []
 
@@ -55,12 +55,12 @@ def test_every_service_is_listed(version: str) -> None:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_a_tool_that_knows_nothing_can_make_a_call(version: str) -> None:
+def test_the_descriptors_suffice_to_build_a_call(version: str) -> None:
     [answer] = ask(version, {"file_containing_symbol": "v3lockpb.Lock"})
     pool = descriptor_pool.DescriptorPool()
     waiting = files_of(answer)
     assert waiting[0].name == lock_pb2.DESCRIPTOR.name
-    while waiting:  # in the order of their imports
+    while waiting:  # add the files in dependency order
         known = [one for one in waiting if all(_is_known(pool, name) for name in one.dependency)]
         assert known
         for one in known:
@@ -96,7 +96,7 @@ def test_symbols_of_every_kind_are_found(symbol: str) -> None:
     assert files_of(answer)[0].package == "etcdserverpb"
 
 
-def test_a_stream_is_told_each_import_once() -> None:
+def test_each_import_is_sent_once_per_stream() -> None:
     name = rpc_pb2.DESCRIPTOR.name
     first, again, other = ask(
         "v1",
@@ -110,7 +110,7 @@ def test_a_stream_is_told_each_import_once() -> None:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_what_is_not_there_is_an_answer_and_the_stream_goes_on(version: str) -> None:
+def test_an_unknown_name_gets_an_error_response_and_the_stream_continues(version: str) -> None:
     extension = {"containing_type": "etcdserverpb.RangeRequest", "extension_number": 1}
     *missing, nothing, numbers, listed = ask(
         version,

@@ -19,9 +19,9 @@ LATEST = 5
 
 
 class Leader:
-    """Judges each renewal.
+    """A fake lease service with authentication, so each renewal is a separate call.
 
-    It answers once it was asked for ``LATEST``, the later ones first; 3 is refused.
+    It responds only after the request for ``LATEST``, in reverse order. Lease 3 fails.
     """
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class Leader:
 
 
 class Unguarded:
-    """Renews without judging: 3 fails, the others share one answer that comes once all asked."""
+    """A fake lease service without authentication. Lease 3 fails; the others share a future."""
 
     def __init__(self) -> None:
         self.shared: asyncio.Future[int] | None = None
@@ -66,7 +66,7 @@ class Unguarded:
 
 
 async def renewed(ids: list[int], told: list[int], leader: Leader | Unguarded) -> None:
-    """Renew leases on one stream and note whose answers came."""
+    """Renew leases on one stream, and record the ids in the responses."""
 
     async def requests() -> AsyncIterator[rpc.LeaseKeepAliveRequest]:
         for number in ids:
@@ -82,7 +82,7 @@ async def renewed(ids: list[int], told: list[int], leader: Leader | Unguarded) -
     await stream.handler(requests(), send, Call())
 
 
-def test_renewals_of_a_stream_run_side_by_side_and_are_answered_in_order() -> None:
+def test_renewals_run_concurrently_and_respond_in_order() -> None:
     told: list[int] = []
     leader = Leader()
     asyncio.run(renewed([2, 1, 4, LATEST], told, leader))
@@ -91,7 +91,7 @@ def test_renewals_of_a_stream_run_side_by_side_and_are_answered_in_order() -> No
 
 
 @pytest.mark.parametrize("leader", [Leader, Unguarded])
-def test_a_refused_renewal_ends_the_stream_after_the_answers_before_it(
+def test_a_failed_renewal_ends_the_stream_after_the_earlier_responses(
     leader: type[Leader | Unguarded],
 ) -> None:
     told: list[int] = []
@@ -100,7 +100,7 @@ def test_a_refused_renewal_ends_the_stream_after_the_answers_before_it(
     assert told == [1, 2]
 
 
-def test_without_users_each_request_is_answered_though_renewals_are_shared() -> None:
+def test_shared_renewals_still_get_one_response_each() -> None:
     told: list[int] = []
     asyncio.run(renewed([2, 1, 2, 4, LATEST], told, Unguarded()))
     assert told == [2, 1, 2, 4, LATEST]

@@ -20,7 +20,7 @@ from tests.kit.requirements import require_program
 
 pytestmark = pytest.mark.process
 
-# Apart from its files and its port, it has only proxy_pass.
+# The only settings are its files, its port and proxy_pass.
 CONFIGURATION = """
 daemon off;
 master_process off;
@@ -85,7 +85,7 @@ def call(endpoint: str, path: str, body: Any) -> Any:
 
 
 @pytest.mark.parametrize("accept", ["*/*", "text/event-stream"])
-def test_the_change_feed(proxy: str, accept: str) -> None:
+def test_the_change_feed_is_not_buffered(proxy: str, accept: str) -> None:
     with request(proxy, "/db/changes", accept=accept) as response:
         messages = (json.loads(line.removeprefix(b"data: ")) for line in response if b"{" in line)
         assert "changes" not in next(messages)
@@ -93,14 +93,14 @@ def test_the_change_feed(proxy: str, accept: str) -> None:
         assert next(messages)["changes"][0]["tables"] == [accept]
 
 
-def test_a_watch(proxy: str) -> None:
+def test_a_watch_is_not_buffered(proxy: str) -> None:
     with request(proxy, "/v3/watch", {"create_request": {"key": KEY}}) as response:
         assert json.loads(response.readline())["result"]["created"]
         call(proxy, "/v3/kv/put", {"key": KEY})
         assert json.loads(response.readline())["result"]["events"][0]["kv"]["key"] == KEY
 
 
-def test_an_observed_election_and_the_renewal_of_its_lease(proxy: str) -> None:
+def test_election_observe_and_lease_keepalive_are_not_buffered(proxy: str) -> None:
     lease = call(proxy, "/v3/lease/grant", {"TTL": 600})["ID"]
     call(proxy, "/v3/election/campaign", {"name": KEY, "lease": lease, "value": KEY})
     with request(proxy, "/v3/election/observe", {"name": KEY}) as response:

@@ -16,23 +16,23 @@ def member(
     return Member(5, name, peer_urls, client_urls, is_learner=True)
 
 
-def test_a_stranger_is_admitted() -> None:
+def test_a_new_server_is_admitted() -> None:
     assert decide([], REQUEST) == Admit()
     assert decide([member("n1", ("http://c:1",), ("http://c:2",))], REQUEST) == Admit()
 
 
-def test_a_joiner_that_crashed_before_it_stored_its_id_gets_it_again() -> None:
+def test_a_joiner_that_crashed_before_storing_its_id_resumes() -> None:
     assert decide([member()], REQUEST) == Resume(member())
     reversed_urls = member(peer_urls=URLS[::-1])
     assert decide([reversed_urls], REQUEST) == Resume(reversed_urls)
 
 
-def test_a_member_added_by_its_address_is_claimed_by_the_first_who_comes() -> None:
+def test_an_unnamed_member_is_claimed_by_the_server_with_its_peer_urls() -> None:
     unnamed = member(name="")
     assert decide([unnamed], REQUEST) == Resume(unnamed)
 
 
-def test_a_member_that_has_run_must_not_come_back_without_its_data() -> None:
+def test_a_member_that_has_served_cannot_return_without_its_data() -> None:
     decision = decide([member(client_urls=("http://a:2",))], REQUEST)
     assert isinstance(decision, Refuse)
     assert "member remove 5" in decision.reason
@@ -51,16 +51,16 @@ def test_an_address_in_use_is_refused() -> None:
         assert "member 5" in decision.reason
 
 
-def test_who_was_let_in_and_never_came_gives_way_if_it_is_not_there() -> None:
+def test_an_admitted_member_that_never_started_can_be_replaced() -> None:
     for other in (member(peer_urls=("http://c:1",)), member("n1")):
         in_the_way = replace(other, let_in=True)
         decision = decide([in_the_way], REQUEST)
         assert isinstance(decision, Replace)
         assert decision.member == in_the_way
-        assert isinstance(decide([other], REQUEST), Refuse)  # added by hand
+        assert isinstance(decide([other], REQUEST), Refuse)  # added by an operator
 
 
-def test_a_witness_joins_an_even_number_of_servers_once() -> None:
+def test_one_witness_may_join_an_even_number_of_servers() -> None:
     first, second = (
         Member(number, f"n{number}", (f"http://{number}:1",), ("http://c:2",), False)
         for number in (1, 2)
@@ -74,7 +74,7 @@ def test_a_witness_joins_an_even_number_of_servers_once() -> None:
     assert "upgrade n2 first" in why_no_witness([first, second], [second])
 
 
-def test_a_witness_that_has_voted_must_not_come_back_without_its_data() -> None:
+def test_a_witness_that_was_a_voter_cannot_return_without_its_data() -> None:
     request = JoinRequest("n2", URLS, ())
     assert request.is_witness
     witness = replace(member(), is_witness=True)

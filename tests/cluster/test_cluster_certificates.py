@@ -54,15 +54,15 @@ def test_only_the_owner_may_read_the_keys(folder: str) -> None:
     assert {os.stat(path).st_mode & 0o777 for path in keys} == {0o600}
 
 
-def test_what_is_good_stays(folder: str) -> None:
+def test_current_certificates_are_not_replaced(folder: str) -> None:
     assert write_certificates(folder, SECRET, OWN[:2]) == []
 
 
-def test_a_new_name_needs_new_certificates_for_servers_alone(folder: str) -> None:
+def test_a_new_host_name_renews_only_the_server_and_peer_certificates(folder: str) -> None:
     assert write_certificates(folder, SECRET, [*OWN, "edge.example.org"]) == ["server", "peer"]
 
 
-def test_certificates_are_renewed_a_year_before_they_end(
+def test_certificates_are_renewed_a_year_before_they_expire(
     folder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(certificates, "RENEW_BEFORE", MACHINE_LIFETIME - timedelta(minutes=1))
@@ -71,12 +71,12 @@ def test_certificates_are_renewed_a_year_before_they_end(
     assert write_certificates(folder, SECRET, OWN) == ["server", "peer", "client"]
 
 
-def test_an_authority_that_is_there_is_used_whatever_the_token_is(folder: str) -> None:
-    """So a machine can come after the token has been changed."""
+def test_an_existing_ca_is_used_regardless_of_the_token(folder: str) -> None:
+    """This lets a machine be installed after the token has been rotated."""
     assert write_certificates(folder, "x" + SECRET, OWN) == []
 
 
-def test_a_pair_of_another_authority_is_replaced(folder: str, tmp_path: Path) -> None:
+def test_a_pair_from_another_ca_is_replaced(folder: str, tmp_path: Path) -> None:
     other = tmp_path / "other"
     other.mkdir()
     write_certificates(str(other), SECRET + "x", OWN)
@@ -85,19 +85,19 @@ def test_a_pair_of_another_authority_is_replaced(folder: str, tmp_path: Path) ->
     assert write_certificates(folder, SECRET, OWN) == ["server"]
 
 
-def test_a_token_that_can_be_guessed_makes_no_authority(tmp_path: Path) -> None:
+def test_a_short_token_creates_no_ca(tmp_path: Path) -> None:
     with pytest.raises(InvalidSetting, match="32 characters"):
         write_certificates(str(tmp_path), "short-secret", OWN)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_authority_without_its_key_is_refused(folder: str) -> None:
+def test_a_ca_without_its_key_is_refused(folder: str) -> None:
     Path(folder, "ca.key").unlink()
     with pytest.raises(StartRefused, match=r"ca\.key"):
         write_certificates(folder, SECRET, OWN)
 
 
-def test_what_is_no_name_of_a_machine_is_refused(folder: str) -> None:
+def test_an_invalid_host_name_is_refused(folder: str) -> None:
     with pytest.raises(StartRefused, match=r"'a\.\.b'"):
         write_certificates(folder, SECRET, [*OWN, "a..b"])
     assert write_certificates(folder, SECRET, OWN) == []

@@ -3,7 +3,7 @@ from __future__ import annotations
 from dqlite_py.cluster.ids import added_member_id, member_id
 
 
-def test_ids_are_those_that_etcd_gives_for_its_default_flags() -> None:
+def test_the_member_id_matches_etcds_for_its_default_flags() -> None:
     # `etcd` 3.5.1 without any flag, as printed in its log.
     member = member_id(["http://localhost:2380"], "etcd-cluster")
     assert f"{member:x}" == "8e9e05c52164694d"
@@ -13,7 +13,7 @@ def test_the_order_of_urls_does_not_matter() -> None:
     assert member_id(["b", "a"], "t") == member_id(["a", "b"], "t")
 
 
-def test_an_address_used_again_gets_a_new_id() -> None:
+def test_a_reused_address_gets_a_new_id() -> None:
     first = added_member_id(["http://a:1"], 1_700_000_000.9, ())
     assert added_member_id(["http://a:1"], 1_700_000_001.0, ()) != first
     assert added_member_id(["http://a:1"], 1_700_000_000.0, {first}) != first

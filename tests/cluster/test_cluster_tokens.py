@@ -9,7 +9,7 @@ from dqlite_py.cluster.tokens import Token
 from dqlite_py.errors import InvalidSetting
 
 
-def test_generated_tokens_differ_and_survive_their_text() -> None:
+def test_generated_tokens_differ_and_round_trip_through_text() -> None:
     token, other = Token.generate(secrets.token_bytes), Token.generate(secrets.token_bytes)
     again = Token.parse(token.text)
     assert again.matches(token)
@@ -18,14 +18,14 @@ def test_generated_tokens_differ_and_survive_their_text() -> None:
     assert token.id != other.id
 
 
-def test_a_token_never_shows_itself() -> None:
+def test_the_repr_and_id_of_a_token_do_not_reveal_the_secret() -> None:
     token = Token.parse("open-sesame")
     assert "sesame" not in repr(token)
     assert token.key.hex() not in repr(token)
     assert "sesame" not in token.id
 
 
-def test_the_full_form_pins_an_authority_and_is_the_same_secret() -> None:
+def test_the_full_form_pins_a_ca_and_has_the_same_secret() -> None:
     short = Token.parse("open-sesame")
     full = Token.parse(short.pinned_to(b"PEM"))
     assert full.matches(short)
@@ -46,7 +46,7 @@ def test_the_full_form_pins_an_authority_and_is_the_same_secret() -> None:
         (f"K10{'a' * 64}::server:short", "characters"),
     ],
 )
-def test_a_broken_full_form_is_refused_in_k3s_words(text: str, line: str) -> None:
+def test_a_malformed_full_form_is_rejected_with_k3s_messages(text: str, line: str) -> None:
     with pytest.raises(InvalidSetting) as refused:
         Token.parse(text)
     assert refused.value.setting == "token"
@@ -56,7 +56,7 @@ def test_a_broken_full_form_is_refused_in_k3s_words(text: str, line: str) -> Non
 @pytest.mark.parametrize(
     "text", ["", "short", "x" * 513, "with blank", "with:colon", "ümlaut-token", "K10abc::server:x"]
 )
-def test_what_can_not_be_a_token_is_refused(text: str) -> None:
+def test_an_invalid_token_is_rejected(text: str) -> None:
     with pytest.raises(InvalidSetting) as refused:
         Token.parse(text)
     assert refused.value.setting == "token"

@@ -1,4 +1,4 @@
-"""A member behind a slow link that loses packets gets all that it has missed."""
+"""A member behind a slow, lossy link catches up with everything that it missed."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ def _hash(machine: Machine) -> tuple[str, str]:
 
 
 def _sent_bytes(machine: Machine) -> int:
-    """Return what a server has sent to all others."""
+    """Return the number of bytes that a server has sent to its peers."""
     text = _python(machine, ASK, "http://127.0.0.1:2381/metrics", "")
     sent = [line for line in text.splitlines() if line.startswith("etcd_network_peer_sent_bytes")]
     return sum(int(float(line.split()[-1])) for line in sent)
 
 
 def _catches_up(machines: Machines, links: SlowLinks, what: str) -> int:
-    """Let the third member come back over a bad link; return what it was sent."""
+    """Reconnect the third member over a bad link; return the bytes sent until it caught up."""
     near, far = machines.all[:2], machines.all[2]
     before_bytes = sum(map(_sent_bytes, near))
     began_s = time.monotonic()
@@ -74,7 +74,7 @@ def _catches_up(machines: Machines, links: SlowLinks, what: str) -> int:
 
 @pytest.mark.long
 @pytest.mark.process
-@pytest.mark.timeout(1200)  # a busy machine puts slowly
+@pytest.mark.timeout(1200)  # writes are slow on a busy machine
 def test_a_member_at_200_ms_and_5_percent_loss_catches_up(tmp_path: Path) -> None:
     requires(NETWORK_NAMESPACES, TUN_DEVICE)
     with Machines(3, tmp_path) as machines:

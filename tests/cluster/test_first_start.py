@@ -1,4 +1,4 @@
-"""A start that was cut short, or overtaken by another, leaves a directory that can be started."""
+"""An interrupted or concurrent first start leaves a data directory that can be started."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ JOINS = load(
     {},
     {},
 )
-MOST_CHANGES = 60  # more than a first start makes on the disk
+MOST_CHANGES = 60  # more disk operations than a first start makes
 
 
 class SmallStorage:
@@ -71,7 +71,7 @@ def start(disk: SimulatedDisk, config: ServerConfig) -> StartMode:
 
 
 @pytest.mark.parametrize("config", [FOUNDS, JOINS], ids=["founds", "joins"])
-def test_power_cuts_at_any_moment_of_a_first_start_leave_one_that_can_be_made(
+def test_a_first_start_can_be_repeated_after_a_power_cut_at_any_moment(
     config: ServerConfig,
 ) -> None:
     for cut in range(MOST_CHANGES):
@@ -90,7 +90,7 @@ def test_power_cuts_at_any_moment_of_a_first_start_leave_one_that_can_be_made(
 
 
 @pytest.mark.parametrize("config", [FOUNDS, JOINS], ids=["founds", "joins"])
-def test_a_disk_that_is_full_during_a_first_start_is_named(config: ServerConfig) -> None:
+def test_a_full_disk_during_a_first_start_raises_disk_failed(config: ServerConfig) -> None:
     for failing in range(MOST_CHANGES):
         disk = SimulatedDisk(Random(failing))
         left = iter(range(failing))
@@ -107,7 +107,7 @@ def test_a_disk_that_is_full_during_a_first_start_is_named(config: ServerConfig)
             start(disk, config)
 
 
-def test_what_another_process_has_founded_meanwhile_is_not_removed(
+def test_a_failed_start_keeps_a_cluster_that_another_process_created_meanwhile(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = SimulatedDisk(Random(1))
@@ -150,7 +150,7 @@ GATHERS = load(
 
 
 @pytest.mark.parametrize("config", [GATHERS, JOINS], ids=["gathers", "joins"])
-def test_a_start_that_waits_for_others_ends_when_it_is_told_to(
+def test_a_start_that_waits_for_other_servers_can_be_stopped(
     monkeypatch: pytest.MonkeyPatch, config: ServerConfig
 ) -> None:
     async def never(*_: Any, **__: Any) -> JoinAnswer:
@@ -169,10 +169,10 @@ def test_a_start_that_waits_for_others_ends_when_it_is_told_to(
         assert starting.cancelled()
 
     asyncio.run(main())
-    disk.lock(f"{config.member.data_dir}/LOCK")()  # it has been let go
+    disk.lock(f"{config.member.data_dir}/LOCK")()  # the lock has been released
 
 
-def test_a_server_that_others_look_for_founds_nothing_for_good(
+def test_a_server_that_a_cluster_has_dialled_never_creates_a_cluster(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def seen(*_: Any) -> Missed:

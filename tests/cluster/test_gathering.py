@@ -1,4 +1,4 @@
-"""Servers without data among each other, on virtual time: what they rely on, and what not."""
+"""The bootstrap protocol between servers without data, on virtual time."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ def settled(found: Origin) -> list[Any]:
 
 
 class Site:
-    """A network on which some servers are played by the test."""
+    """A simulated network on which the test scripts some of the servers."""
 
     def __init__(self) -> None:
         self.network = SimNetwork(asyncio.get_running_loop(), 1)
         self.random = random.Random(1)
 
     async def play(self, name: str, answer: Callable[[str], Coroutine[Any, Any, Any]]) -> None:
-        """Let ``answer`` say what the server ``name`` answers to a wish."""
+        """Run a scripted server ``name``, which gets each probe's reply from a callback."""
 
         async def answered(_key: Any, request: list[Any]) -> list[Any]:
             found: list[Any] = await answer(request[0])
@@ -88,14 +88,15 @@ async def says(answer: Any) -> Any:
     return answer
 
 
-def test_three_servers_begin_with_the_same_state() -> None:
+def test_three_servers_start_with_the_same_state() -> None:
     async def main() -> None:
         site = Site()
         runs = {name: asyncio.create_task(site.gathering(name).run()) for name in ROSTER.ids}
         founding = await runs[FOUNDER]
         assert founding.origin is not None
         assert len(founding.manifest.conf_state.voters) == 3
-        assert not any(runs[name].done() for name in OTHERS)  # it is not on the disk yet
+        # The founder has not stored its state yet.
+        assert not any(runs[name].done() for name in OTHERS)
         await site.play(FOUNDER, lambda _wish: says(settled(founding.origin)))
         for name in OTHERS:
             begun = await runs[name]
@@ -105,8 +106,8 @@ def test_three_servers_begin_with_the_same_state() -> None:
     run_virtual(main)
 
 
-def test_a_cluster_that_its_founder_has_forgotten_is_not_entered_after_all() -> None:
-    """The answer is under way when the founder comes back with another disk."""
+def test_a_reply_from_before_the_founder_lost_its_disk_is_discarded() -> None:
+    """The reply is in flight when the founder returns with a new disk."""
 
     async def main() -> None:
         site, late = Site(), asyncio.Event()
@@ -130,10 +131,10 @@ def test_a_cluster_that_its_founder_has_forgotten_is_not_entered_after_all() -> 
     run_virtual(main)
 
 
-def test_a_cluster_is_founded_only_by_servers_that_kept_their_disks_meanwhile() -> None:
+def test_a_cluster_is_created_only_after_two_rounds_with_the_same_disk_ids() -> None:
     async def main() -> None:
         site = Site()
-        marks = iter("abcd")  # a new disk each time, but for the end
+        marks = iter("abcd")  # a new disk id in each of the first four replies
 
         async def restless(_wish: str) -> Any:
             return ["newcomer", newcomer(OTHERS[0], next(marks, "e")).to_list()]
@@ -147,7 +148,7 @@ def test_a_cluster_is_founded_only_by_servers_that_kept_their_disks_meanwhile() 
     run_virtual(main)
 
 
-def test_a_founding_member_that_lost_its_disk_has_to_ask_to_be_let_in() -> None:
+def test_a_founding_member_that_lost_its_disk_must_request_admission() -> None:
     async def main() -> None:
         site, wishes = Site(), []
         known = origin(7, *(newcomer(name) for name in ROSTER.ids))
@@ -167,7 +168,7 @@ def test_a_founding_member_that_lost_its_disk_has_to_ask_to_be_let_in() -> None:
     run_virtual(main)
 
 
-def test_a_place_that_was_given_up_is_not_taken() -> None:
+def test_a_removed_founding_member_joins_as_a_new_member() -> None:
     async def main() -> None:
         site, own = Site(), newcomer(OTHERS[0])
         known = origin(7, own)
@@ -205,7 +206,7 @@ def test_a_place_that_was_given_up_is_not_taken() -> None:
     ],
     ids=["another list", "another server", "one disk twice", "nonsense", "unknown", "nobody"],
 )
-def test_what_a_server_waits_for_is_said_once(
+def test_the_reason_for_waiting_is_logged_once(
     caplog: pytest.LogCaptureFixture, answer: Any, told: str
 ) -> None:
     async def main() -> None:
@@ -224,7 +225,7 @@ def test_what_a_server_waits_for_is_said_once(
     assert "\n" not in record.reason  # type: ignore[attr-defined]
 
 
-def test_members_of_an_older_version_are_not_taken_for_servers_without_data(
+def test_members_of_an_older_version_are_not_mistaken_for_servers_without_data(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def hang_up(stream: SimStream) -> None:
@@ -244,7 +245,7 @@ def test_members_of_an_older_version_are_not_taken_for_servers_without_data(
     assert "--server URL --token TOKEN" in caplog.records[0].reason  # type: ignore[attr-defined]
 
 
-def test_servers_that_must_find_a_cluster_found_none(
+def test_initial_cluster_state_existing_never_creates_a_cluster(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def main() -> None:
@@ -261,7 +262,7 @@ def test_servers_that_must_find_a_cluster_found_none(
     assert "--initial-cluster-state=existing" in caplog.records[0].reason
 
 
-def test_visitors_without_the_token_learn_nothing() -> None:
+def test_probes_without_the_token_are_rejected() -> None:
     async def main() -> None:
         site, asked = Site(), []
         await site.play("n1", lambda wish: says(asked.append(wish)))

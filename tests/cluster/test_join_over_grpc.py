@@ -37,7 +37,7 @@ def service(replica: Any) -> JoinService:
 
 @asynccontextmanager
 async def served(challenge: Any, redeem: Any) -> AsyncIterator[str]:
-    """Serve two handlers on a free loopback port; give the URL."""
+    """Serve the Challenge and Redeem handlers on a free loopback port, and yield the URL."""
 
     def method(handler: Any, request_type: Any) -> grpc.RpcMethodHandler:
         async def answer(request: Any, context: Any) -> Any:
@@ -84,7 +84,7 @@ def test_a_joiner_becomes_a_learner_and_learns_the_members() -> None:
     assert leader.barriers == 1
 
 
-def test_any_member_lets_in_because_the_leader_decides() -> None:
+def test_a_follower_forwards_admission_to_the_leader() -> None:
     leader = MemberListReplica()
     follower = MemberListReplica(member_id=3, leader=leader)
     service(leader)
@@ -95,7 +95,7 @@ def test_any_member_lets_in_because_the_leader_decides() -> None:
 
 
 class ChangingReplica(MemberListReplica):
-    """Members may also go, and get another name."""
+    """A fake replica that can also remove and rename members."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -118,7 +118,7 @@ class ChangingReplica(MemberListReplica):
         ]
 
 
-def test_joining_twice_leaves_one_member_that_nobody_has_been_before() -> None:
+def test_joining_twice_replaces_the_member_with_a_new_id() -> None:
     leader = ChangingReplica()
     first = asyncio.run(join_through(leader))
     second = asyncio.run(join_through(leader))
@@ -136,7 +136,7 @@ def test_a_member_that_was_added_without_a_name_is_claimed_once() -> None:
     assert leader.removed == [7]
 
 
-def test_a_learner_that_is_to_stay_one_does_so_when_it_comes_again() -> None:
+def test_a_permanent_learner_stays_a_learner_when_it_rejoins() -> None:
     leader = ChangingReplica()
     learner = Member(7, REQUEST.name, REQUEST.peer_urls, (), True, stays_learner=True)
     leader.records.append(learner)
@@ -145,14 +145,14 @@ def test_a_learner_that_is_to_stay_one_does_so_when_it_comes_again() -> None:
     assert leader.records[1].name == REQUEST.name
 
 
-def test_the_second_of_two_voters_comes_in_without_a_leader() -> None:
+def test_the_second_of_two_voters_is_admitted_without_a_leader() -> None:
     lone = MemberListReplica()
     lone.is_leader, lone.leader_id = False, 0  # type: ignore[attr-defined]
     lone.records.append(Member(7, "", REQUEST.peer_urls, (), False))
     assert asyncio.run(join_through(lone)).member_id == 7
 
 
-def test_a_member_that_has_run_is_refused() -> None:
+def test_a_member_that_has_served_is_refused() -> None:
     leader = MemberListReplica()
     asyncio.run(join_through(leader))
     leader.records[1] = replace(leader.records[1], client_urls=REQUEST.client_urls)
@@ -160,13 +160,13 @@ def test_a_member_that_has_run_is_refused() -> None:
         asyncio.run(join_through(leader))
 
 
-def test_what_passes_is_tried_again() -> None:
+def test_transient_errors_are_retried() -> None:
     leader = MemberListReplica()
     leader.raised = [TooManyLearners(), ConnectionLost()]
     assert asyncio.run(join_through(leader)).member_id == 2
 
 
-def test_a_witness_comes_in_once_all_members_know_what_that_is() -> None:
+def test_a_witness_is_admitted_only_once_all_members_support_witnesses() -> None:
     replica = MemberListReplica()
     replica.records.append(Member(7, "old", ("http://o:1",), ("http://o:2",), False))
     replica.older = replica.records[1:]
@@ -178,7 +178,7 @@ def test_a_witness_comes_in_once_all_members_know_what_that_is() -> None:
     assert next(one for one in replica.records if one.id == answer.member_id).is_witness
 
 
-def test_a_server_of_an_older_version_lets_no_witness_in(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_of_an_older_version_refuses_a_witness(monkeypatch: pytest.MonkeyPatch) -> None:
     def older(request: JoinRequest) -> str:
         return "" if request.client_urls else "1 to 16 client URLs are needed"
 
@@ -187,14 +187,14 @@ def test_a_server_of_an_older_version_lets_no_witness_in(monkeypatch: pytest.Mon
         asyncio.run(join_through(MemberListReplica(), replace(REQUEST, client_urls=())))
 
 
-def test_a_wrong_token_is_refused_at_once() -> None:
+def test_a_wrong_token_is_refused_without_retries() -> None:
     leader = MemberListReplica()
     with pytest.raises(StartRefused, match="dqlite-py token"):
         asyncio.run(join_through(leader, token=Token.parse("wrong-token")))
     assert len(leader.records) == 1
 
 
-def test_a_server_without_the_secret_gains_nothing() -> None:
+def test_a_server_without_the_token_gets_no_redeem_request() -> None:
     asked: list[Any] = []
 
     async def challenge(request: Any) -> Any:
@@ -215,7 +215,7 @@ def test_a_server_without_the_secret_gains_nothing() -> None:
     assert asked == []
 
 
-def test_a_recorded_redeem_is_worth_nothing() -> None:
+def test_a_replayed_redeem_is_rejected() -> None:
     leader = MemberListReplica()
     member = service(leader)
     seen: list[Any] = []
@@ -235,7 +235,7 @@ def test_a_recorded_redeem_is_worth_nothing() -> None:
     assert len(leader.records) == 1
 
 
-def test_the_secret_and_its_key_never_travel() -> None:
+def test_the_token_and_its_key_are_never_sent() -> None:
     leader = MemberListReplica()
     member = service(leader)
     wire: list[bytes] = []
@@ -259,7 +259,7 @@ def test_the_secret_and_its_key_never_travel() -> None:
     assert TOKEN.key not in everything
 
 
-def test_nobody_at_the_url_is_one_line_after_the_timeout() -> None:
+def test_an_unreachable_url_gives_a_one_line_error_after_the_timeout() -> None:
     async def attempt() -> None:
         await join(["http://127.0.0.1:1"], TOKEN, REQUEST, secrets.token_bytes, timeout_s=0.3)
 

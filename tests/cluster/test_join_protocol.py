@@ -50,7 +50,7 @@ def test_proofs_of_another_token_cluster_or_member_are_refused(other: Prover) ->
         PROOFS.check_answer(NONCES, REQUEST, ANSWER, other.answer_proof(NONCES, REQUEST, ANSWER))
 
 
-def test_a_proof_can_not_be_reflected_or_passed_off_as_another() -> None:
+def test_a_proof_cannot_be_reflected_or_substituted_for_another() -> None:
     with pytest.raises(AuthenticationFailed):
         PROOFS.check_redeem(NONCES, REQUEST, PROOFS.challenge_proof(NONCES))
     with pytest.raises(AuthenticationFailed):
@@ -69,7 +69,7 @@ def test_a_proof_can_not_be_reflected_or_passed_off_as_another() -> None:
         replace(REQUEST, peer_urls=REQUEST.peer_urls + REQUEST.client_urls, client_urls=()),
     ],
 )
-def test_no_field_of_the_request_can_be_changed_on_the_way(changed: JoinRequest) -> None:
+def test_no_field_of_the_request_can_be_modified_in_transit(changed: JoinRequest) -> None:
     with pytest.raises(AuthenticationFailed):
         PROOFS.check_redeem(NONCES, changed, PROOFS.redeem_proof(NONCES, REQUEST))
 
@@ -86,12 +86,12 @@ def test_no_field_of_the_request_can_be_changed_on_the_way(changed: JoinRequest)
         replace(ANSWER, cluster_id=98),
     ],
 )
-def test_no_field_of_the_answer_can_be_changed_on_the_way(changed: JoinAnswer) -> None:
+def test_no_field_of_the_response_can_be_modified_in_transit(changed: JoinAnswer) -> None:
     with pytest.raises(AuthenticationFailed):
         PROOFS.check_answer(NONCES, REQUEST, changed, PROOFS.answer_proof(NONCES, REQUEST, ANSWER))
 
 
-def test_different_values_never_serialise_alike() -> None:
+def test_the_canonical_encoding_distinguishes_different_values() -> None:
     values = [
         b"ab",
         "ab",
@@ -108,7 +108,7 @@ def test_different_values_never_serialise_alike() -> None:
     assert len({unambiguous(value) for value in values}) == len(values)
 
 
-def test_a_challenge_is_redeemed_once_and_in_time() -> None:
+def test_a_challenge_is_valid_once_and_expires() -> None:
     pending = PendingChallenges(limit=2, ttl_s=10.0)
     pending.issue(NONCES, now_s=0.0)
     pending.redeem(NONCES, now_s=10.0)
@@ -146,6 +146,6 @@ def test_short_nonces_are_refused() -> None:
         replace(REQUEST, client_urls=("http://a:1",) * 17),
     ],
 )
-def test_malformed_requests_are_named(bad: JoinRequest) -> None:
+def test_malformed_requests_are_detected(bad: JoinRequest) -> None:
     assert check_shape(bad)
     assert not check_shape(REQUEST)

@@ -1,4 +1,4 @@
-"""A joiner speaks only to a server whose certificate it can verify."""
+"""A joiner connects only to a server whose certificate it can verify."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def world(tmp_path: Path) -> World:
 async def telling(
     files: TlsFiles, authority: bytes, *, verify_clients: bool = False
 ) -> AsyncIterator[Endpoint]:
-    """Serve /cacerts under TLS, nothing else."""
+    """Run a TLS server that serves only /cacerts."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -63,7 +63,7 @@ async def telling(
             writer.write(authority)
             await writer.drain()
         except (asyncio.IncompleteReadError, ConnectionError):
-            return  # a handshake without words is how a certificate is looked at
+            return  # the joiner checks a certificate with a handshake and no request
         finally:
             writer.close()
 
@@ -82,17 +82,17 @@ def trusted(files: TlsFiles, told: bytes, token: Token, own: TlsFiles = NOTHING)
     return asyncio.run(main())
 
 
-def test_the_pinned_authority_is_asked_for_and_believed(world: World) -> None:
+def test_the_pinned_ca_is_fetched_and_trusted(world: World) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
     bundle = world.ca.path.read_bytes()
     token = Token.parse(SHORT.pinned_to(bundle))
     assert trusted(files, bundle, token) == Trust(bundle)
-    # Authorities of one's own, given for one's own clients, change nothing about the pin.
+    # The joiner's own trusted CAs, which are meant for its clients, do not override the pin.
     own = world.files(authorities=world.other.path)
     assert trusted(files, bundle, token, own) == Trust(bundle)
 
 
-def test_another_authority_than_the_pinned_is_refused(world: World) -> None:
+def test_a_ca_that_does_not_match_the_pin_is_refused(world: World) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
     token = Token.parse(SHORT.pinned_to(world.other.path.read_bytes()))
     with pytest.raises(StartRefused, match="CA hash"):
@@ -101,7 +101,7 @@ def test_another_authority_than_the_pinned_is_refused(world: World) -> None:
         trusted(files, b"", token)
 
 
-def test_knowing_the_bundle_is_not_having_a_certificate_of_it(world: World) -> None:
+def test_serving_the_pinned_bundle_without_its_certificate_is_refused(world: World) -> None:
     stranger = world.other.issue("server")
     files = world.files(certificate=stranger.certificate, key=stranger.key)
     bundle = world.ca.path.read_bytes()
@@ -110,11 +110,11 @@ def test_knowing_the_bundle_is_not_having_a_certificate_of_it(world: World) -> N
     assert "\n" not in refused.value.reason
 
 
-def test_without_a_pin_the_given_authority_or_the_systems_decide(world: World) -> None:
+def test_without_a_pin_the_configured_or_system_cas_are_used(world: World) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
     own = world.files(authorities=world.ca.path)
     assert trusted(files, b"", SHORT, own).authorities == world.ca.path.read_bytes()
-    # Nothing is trusted for being met first.
+    # There is no trust on first use.
     with pytest.raises(StartRefused, match="dqlite-py token"):
         trusted(files, world.ca.path.read_bytes(), SHORT)
 
@@ -128,7 +128,7 @@ def test_without_a_pin_the_given_authority_or_the_systems_decide(world: World) -
         (lambda world: world.ca.issue("n2", for_clients=False), "is not for this purpose"),
     ],
 )
-def test_a_certificate_that_does_not_do_is_told_in_a_line(
+def test_a_rejected_client_certificate_is_explained_in_one_line(
     world: World, shown: Callable[[World], Pair] | None, line: str
 ) -> None:
     files = world.files(
@@ -149,7 +149,7 @@ def test_a_certificate_that_does_not_do_is_told_in_a_line(
     assert "\n" not in refused.value.reason
 
 
-def test_the_given_authority_may_be_from_any_editor(world: World) -> None:
+def test_the_ca_file_may_have_a_bom_and_leading_text(world: World) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
     own = world.files(authorities=world.ca.path)
     bundle = world.ca.path.read_bytes()
@@ -157,7 +157,7 @@ def test_the_given_authority_may_be_from_any_editor(world: World) -> None:
     assert trusted(files, b"", SHORT, own).authorities == bundle
 
 
-def test_a_revoked_joiner_is_told_at_once(world: World) -> None:
+def test_a_joiner_with_a_revoked_certificate_fails_immediately(world: World) -> None:
     pair = world.ca.issue("n2")
     server = world.files(
         certificate=world.server.certificate,
@@ -175,14 +175,14 @@ def test_a_revoked_joiner_is_told_at_once(world: World) -> None:
         asyncio.run(main())
 
 
-def test_a_server_with_only_a_common_name_is_refused_with_what_is_missing(world: World) -> None:
+def test_a_server_certificate_without_alternative_names_is_refused(world: World) -> None:
     named = world.ca.issue("127.0.0.1", [])
     server = world.files(certificate=named.certificate, key=named.key)
     with pytest.raises(StartRefused, match="subjectAltName"):
         trusted(server, b"", SHORT, world.files(authorities=world.ca.path))
 
 
-def test_a_server_without_tls_is_refused_in_a_line(world: World) -> None:
+def test_a_server_without_tls_is_refused_with_a_hint(world: World) -> None:
     async def main() -> None:
         async def serve(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -198,25 +198,27 @@ def test_a_server_without_tls_is_refused_in_a_line(world: World) -> None:
         asyncio.run(main())
 
 
-def test_a_pinning_token_is_not_used_without_tls() -> None:
+def test_a_token_with_a_pin_is_not_used_without_tls() -> None:
     token = Token.parse(SHORT.pinned_to(b"PEM"))
     with pytest.raises(StartRefused, match="use https"):
         asyncio.run(join(["http://127.0.0.1:1"], token, REQUEST, secrets.token_bytes, 5.0))
 
 
-def test_an_authority_is_found_by_who_vouches(world: World, tmp_path: Path) -> None:
+def test_find_authority_returns_the_ca_that_verifies_the_certificate(
+    world: World, tmp_path: Path
+) -> None:
     pair = {"certificate": world.server.certificate, "key": world.server.key}
     assert find_authority(world.files(**pair, authorities=world.ca.path)) == (
         world.ca.path.read_bytes()
     )
-    # This authority is for clients' certificates only, and the server's own is unknown here.
+    # This CA is for client certificates only, and the server's own CA is not configured.
     assert find_authority(world.files(**pair, authorities=world.other.path)) == b""
     certificate, key = ensure_pair(
         str(tmp_path / "auto"), "client", ["127.0.0.1"], validity_years=1, now=now_utc()
     )
     own = find_authority(TlsFiles(certificate, key))
     assert own == Path(certificate).read_bytes()
-    # And it is enough for a joiner.
+    # The self-signed certificate is enough for a joiner.
     token = Token.parse(SHORT.pinned_to(own))
     assert trusted(TlsFiles(certificate, key), own, token).authorities == own
 
@@ -242,7 +244,7 @@ def _credentials(pair: TlsFiles, clients: Authority | None) -> grpc.ServerCreden
 
 @asynccontextmanager
 async def member(pair: TlsFiles, clients: Authority | None) -> AsyncIterator[str]:
-    """Serve the join protocol under TLS; with ``clients`` they must show a certificate."""
+    """Serve the join protocol over TLS, requiring a client certificate of ``clients`` if given."""
     service = JoinService(MemberListReplica(), SHORT, SystemClock(), secrets.token_bytes)
     handlers = {
         CHALLENGE_METHOD.rpartition("/")[2]: _method(service.challenge, join_pb2.ChallengeRequest),

@@ -1,7 +1,8 @@
-"""Members join, half join, are added, promoted and removed at any moment, amid crashes and cuts.
+"""Random membership changes during crashes and network partitions.
 
-Whenever a majority of the voters is up and connected, writes go on; and no change takes that
-majority away. Everything follows from the seed, on virtual time.
+Members join, abandon a join, and are added, promoted and removed. Writes must succeed whenever a
+majority of the voters is up and connected, and no change may destroy that majority. Each run is
+determined by its seed, on virtual time.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from tests.kit.sim_join import JoiningReplica, peer_url
 from tests.kit.sim_scenes import isolate, play, put
 
 GIVEN_UP_AFTER_S = 20.0
-RECOVERY_S = 30.0  # several elections, and a snapshot for whoever is needed
+RECOVERY_S = 30.0  # enough for several elections and a snapshot transfer
 CHANGE_S = 20.0
 MOST_MEMBERS = 7
 
 
 class Served(SimReplica):
-    """A member with what a server does about membership: it tells its URLs, and promotes."""
+    """A simulated member that, like a server, publishes its URLs and promotes learners."""
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
         promoter = Promoter(self.replica, given_up_after_s=GIVEN_UP_AFTER_S)
@@ -41,7 +42,7 @@ class Served(SimReplica):
         except ServerStopped:
             if self.up:
                 raise
-            # The power went just as it gave a thread something to do.
+            # The power was cut just as the member submitted a job to a thread.
 
     async def _publish(self) -> None:
         await self.replica.ready()
@@ -57,18 +58,18 @@ class Served(SimReplica):
 
 
 class Joiner(Served, JoiningReplica):
-    """One that the cluster has let in."""
+    """A simulated member that joins an existing cluster."""
 
 
 class Cluster(SimCluster):
-    """Keeps those who have gone in ``members``, so that no name comes twice."""
+    """A simulated cluster that keeps removed members in ``members``, so names stay unique."""
 
     def make_member(self, number: int) -> SimReplica:
         return Served(self, number)
 
 
 class Course:
-    """What happens to one cluster."""
+    """One random sequence of membership changes and faults on a cluster."""
 
     def __init__(self, cluster: SimCluster, seed: int) -> None:
         self._cluster = cluster
@@ -84,7 +85,7 @@ class Course:
         await self._writes_go_on("at the end")
 
     async def _step(self) -> None:
-        """Change the members, half the time amid a fault, and see whether writes go on."""
+        """Make one membership change, half the time during a fault, and check writes."""
         rng = self._rng
         kind, change = self._draw()
         self._cluster.trace(f"course: {kind}")
@@ -97,7 +98,7 @@ class Course:
         await asyncio.sleep(rng.choice((0.0, 0.5, 3.0, 8.0)))
         await self._stop_those_that_were_removed()
         if disturbed and not self._has_majority():
-            # The fault hit somebody whom the change had made necessary meanwhile.
+            # The fault hit a member that the change had meanwhile made necessary for the quorum.
             self.did["majority lost to a fault"] += 1
             self._heal()
             await self._start_those_that_are_down()
@@ -107,13 +108,13 @@ class Course:
             self._heal()
             await self._start_those_that_are_down()
 
-    # --- what is seen ----------------------------------------------------------------------------
+    # --- observations -----------------------------------------------------------------------------
     def _connected(self) -> list[SimReplica]:
-        """Return the members that are up and not cut off."""
+        """Return the members that are up and not partitioned."""
         return [m for m in self._cluster.members if m.up and m is not self._cut_off]
 
     def _view(self) -> list[Member]:
-        """Return the newest member list among those who are connected."""
+        """Return the newest member list among the connected members."""
         newest = max(self._connected(), key=lambda m: m.replica.applied_index)
         return newest.replica.members()
 
@@ -130,7 +131,7 @@ class Course:
                     try:
                         await put(max(leaders, key=lambda m: m.replica.term), b"k")
                         return
-                    except (DqliteError, ValueError):  # nobody leads
+                    except (DqliteError, ValueError):  # there is no leader
                         await asyncio.sleep(0.1)
         except TimeoutError:
             raise AssertionError(f"a healthy majority does not go on after: {after}") from None
@@ -151,7 +152,7 @@ class Course:
         return kind, self._grow(through, kind)
 
     async def _grow(self, through: Any, kind: str) -> None:
-        """Let somebody in or add somebody; who does not come now may come later, or never."""
+        """Admit or add a member, which may start now, later or never."""
         cluster, joins = self._cluster, kind.startswith("join")
         ordinal = len(cluster.members) + 1
         record = await through.add_member(
@@ -166,7 +167,8 @@ class Course:
 
     async def _tried(self, kind: str, change: Coroutine[Any, Any, None]) -> None:
         try:
-            async with asyncio.timeout(CHANGE_S):  # the member that was asked may have crashed
+            # The member that got the request may have crashed.
+            async with asyncio.timeout(CHANGE_S):
                 await change
             self.did[kind] += 1
         except (DqliteError, TimeoutError) as error:
@@ -175,7 +177,7 @@ class Course:
 
     # --- faults ----------------------------------------------------------------------------------
     async def _disturb(self) -> None:
-        """Crash somebody or cut somebody off, but leave a majority of the voters."""
+        """Crash or isolate one member, unless that would destroy the majority of voters."""
         victim = self._rng.choice(self._connected())
         if len(self._connected()) == 1 or not self._has_majority(without=victim):
             return
@@ -197,7 +199,7 @@ class Course:
                 await member.stop()
 
     async def _start_those_that_are_down(self) -> None:
-        """Start whoever still belongs to the cluster, and has been started before."""
+        """Restart the stopped members that still belong to the cluster."""
         members = {m.id for m in self._view()} if self._connected() else set()
         for member in self._cluster.members:
             if not member.up and member.lives and (member.number in members or not members):
@@ -205,7 +207,7 @@ class Course:
 
 
 def run(seed: int, folder: Path, steps: int) -> Counter[str]:
-    """Run one seed from a lone member on; return what was done."""
+    """Run one seed, and return the counts of the changes and faults that happened."""
     print(f"seed {seed}")
     did: list[Counter[str]] = []
 
@@ -219,12 +221,12 @@ def run(seed: int, folder: Path, steps: int) -> Counter[str]:
 
 
 @pytest.mark.parametrize("seed", [1, 9, 12])
-def test_writes_go_on_whatever_becomes_of_the_members(tmp_path: Path, seed: int) -> None:
+def test_writes_continue_through_random_membership_changes(tmp_path: Path, seed: int) -> None:
     did = run(seed, tmp_path, steps=15)
     assert sum(did.values()) >= 15
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 160))
-def test_writes_go_on_for_long(tmp_path: Path, seed: int) -> None:
+def test_writes_continue_through_many_random_membership_changes(tmp_path: Path, seed: int) -> None:
     run(seed, tmp_path, steps=60)

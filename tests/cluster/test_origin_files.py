@@ -1,4 +1,4 @@
-"""The small files of founding: whole, or refused by name; and what a power cut leaves of them."""
+"""The bootstrap files: round trips, detection of damage, and power cuts."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def written() -> tuple[SimulatedDisk, DataDir]:
     return disk, datadir
 
 
-def test_what_is_written_is_read() -> None:
+def test_the_files_round_trip() -> None:
     _, datadir = written()
     assert origins.load_origin(datadir) == ORIGIN
     assert origins.load_missed(datadir) == MISSED
@@ -51,7 +51,7 @@ def test_what_is_written_is_read() -> None:
     assert ORIGIN.place_of(b"c" * 16) is None
 
 
-def test_a_new_member_keeps_nothing_of_its_way() -> None:
+def test_a_new_member_removes_its_bootstrap_files_but_keeps_the_origin() -> None:
     _, datadir = written()
     assert origins.is_known(datadir)
     origins.forget_the_way(datadir)
@@ -62,7 +62,7 @@ def test_a_new_member_keeps_nothing_of_its_way() -> None:
 
 
 @pytest.mark.parametrize("name", READERS)
-def test_every_byte_counts(name: str) -> None:
+def test_any_flipped_byte_is_detected(name: str) -> None:
     disk, datadir = written()
     for offset in range(len(disk.files()[f"/d/{name}"])):
         disk.flip(f"/d/{name}", offset, 1)
@@ -72,7 +72,7 @@ def test_every_byte_counts(name: str) -> None:
     READERS[name](datadir)
 
 
-def test_a_mark_that_was_told_survives_every_power_cut() -> None:
+def test_a_returned_disk_id_survives_any_power_cut() -> None:
     for cut in range(12):
         disk, datadir = directory()
         disk.cut_power_at = disk.changes + cut

@@ -1,4 +1,4 @@
-"""Who was let in becomes a voter once it is there to stay, or leaves the list."""
+"""An admitted learner is promoted once it is stable, or removed if it never starts."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def learner(
 def look_after(
     replica: MemberListReplica, scene: Callable[[Promoter], Awaitable[None]]
 ) -> MemberListReplica:
-    """Run a leader's promoter on virtual time for as long as ``scene`` takes."""
+    """Run a leader's promoter on virtual time until the scenario has finished."""
 
     async def main() -> None:
         promoter = Promoter(cast(Any, replica), given_up_after_s=GIVEN_UP_S)
@@ -61,21 +61,21 @@ def test_learners_are_promoted_once_caught_up_and_only_while_leading() -> None:
     assert look_after(replica, scene).promoted == [2]
 
 
-def test_a_learner_that_never_ran_is_left_alone() -> None:
+def test_a_learner_that_never_served_is_not_promoted() -> None:
     replica = MemberListReplica()
     replica.records.append(learner(2, client_urls=()))
     asyncio.run(Promoter(cast(Any, replica)).promote_ready())
     assert replica.promoted == []
 
 
-def test_a_learner_that_was_asked_for_as_such_stays_one() -> None:
+def test_a_permanent_learner_is_not_promoted() -> None:
     replica = MemberListReplica()
     replica.records += [learner(2, stays=True), learner(3)]
     asyncio.run(Promoter(cast(Any, replica)).promote_ready())
     assert replica.promoted == [3]
 
 
-def test_one_learner_that_is_not_ready_does_not_hold_up_another() -> None:
+def test_a_learner_that_is_not_ready_does_not_block_another() -> None:
     replica = MemberListReplica()
     replica.records += [learner(2), learner(3)]
     replica.raised = [LearnerNotReady()]
@@ -83,7 +83,7 @@ def test_one_learner_that_is_not_ready_does_not_hold_up_another() -> None:
     assert replica.promoted == [3]
 
 
-def test_a_learner_that_comes_and_goes_does_not_vote_before_it_stays() -> None:
+def test_a_flapping_learner_is_not_promoted_until_it_is_stable() -> None:
     replica = MemberListReplica()
     replica.records.append(learner(2))
 
@@ -100,7 +100,7 @@ def test_a_learner_that_comes_and_goes_does_not_vote_before_it_stays() -> None:
     look_after(replica, scene)
 
 
-def test_a_member_of_an_earlier_version_does_not_know_the_call_and_is_there() -> None:
+def test_an_older_member_without_the_ping_call_counts_as_alive() -> None:
     replica = MemberListReplica()
     replica.records.append(learner(2))
     promoter = Promoter(cast(Any, replica))
@@ -113,7 +113,7 @@ def test_a_member_of_an_earlier_version_does_not_know_the_call_and_is_there() ->
     assert replica.promoted == [2]
 
 
-def test_who_was_let_in_and_never_came_is_removed_and_who_was_added_by_hand_is_not(
+def test_an_abandoned_join_is_removed_but_a_member_added_by_an_operator_is_not(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     replica = MemberListReplica()
@@ -139,7 +139,7 @@ def test_who_was_let_in_and_never_came_is_removed_and_who_was_added_by_hand_is_n
     assert vars(told)["learner_name"] == "n2"
 
 
-def test_a_witness_votes_once_it_is_there_though_it_has_no_client_urls() -> None:
+def test_a_responding_witness_is_promoted_without_client_urls() -> None:
     replica = MemberListReplica()
     replica.records.append(replace(learner(2, (), let_in=True), is_witness=True))
     replica.away.add(2)

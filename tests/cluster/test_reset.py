@@ -1,4 +1,4 @@
-"""A survivor that is reset has all its log and nobody else, or is what it was."""
+"""A reset is atomic: the survivor keeps its whole log as the only member, or is unchanged."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MEMBERS = tuple(
     for number in (1, 2, 3)
 )
 LATER = Member(4, "n4", ("http://n4:2380",), (), True)
-MOST_CHANGES = 200  # more than a reset makes on the disk
+MOST_CHANGES = 200  # more disk operations than a reset makes
 COMMITTED, LAST = 4, 7
 
 
@@ -65,7 +65,7 @@ def survivor(
     more: Iterable[ConfChange] = (),
     doubtful: Iterable[ConfChange] = (),
 ) -> str:
-    """Leave the data of a member whose log ends in entries that it does not know committed."""
+    """Write a member's data whose log ends in uncommitted entries; return the directory."""
     datadir = DataDir.open(disk, "data")
     origin = Origin(OLD, MEMBERS, {1: b"mark"}, by_certificate=True)
     store(datadir, disk, founding_member(own, origin, Token.parse("secret")))
@@ -84,7 +84,7 @@ def survivor(
 
 
 def judge(disk: SimulatedDisk) -> bool:
-    """Tell whether the directory is the new cluster's, having checked that it is whole."""
+    """Check that the directory is consistent, and return whether it has been reset."""
     datadir = DataDir.open(disk, "data")
     reset.finish(datadir, disk)
     assert not reset.finish(datadir, disk)
@@ -140,7 +140,7 @@ def removal(member_id: int) -> ConfChange:
 
 
 @pytest.mark.parametrize("removed", [(2, 3), (1,)], ids=["all others", "itself"])
-def test_a_removal_that_was_never_committed_does_not_count(removed: tuple[int, ...]) -> None:
+def test_an_uncommitted_removal_is_discarded(removed: tuple[int, ...]) -> None:
     disk = SimulatedDisk(Random(1))
     datadir = DataDir.open(disk, survivor(disk, doubtful=map(removal, removed)))
     assert reset.examine(datadir, disk).others == (*MEMBERS[1:], LATER)
@@ -157,7 +157,7 @@ def test_a_removal_that_was_never_committed_does_not_count(removed: tuple[int, .
     storage.close()
 
 
-def test_a_learner_that_is_left_votes_afterwards() -> None:
+def test_a_surviving_learner_becomes_the_voter() -> None:
     disk = SimulatedDisk(Random(1))
     datadir = DataDir.open(disk, survivor(disk, LATER))
     before = reset.examine(datadir, disk)

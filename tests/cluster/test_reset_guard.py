@@ -55,7 +55,7 @@ def test_the_refusal_names_the_step_that_applies(
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
-def test_a_port_that_accepts_connections_is_alive_whatever_follows(
+def test_a_port_that_accepts_connections_counts_as_alive(
     scheme: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(survivors, "TIMEOUT_S", 0.5)

@@ -22,14 +22,14 @@ INIT = JoinConfig(cluster_init=True, token="open-sesame")
 JOIN = JoinConfig(server=("http://a:1",), token="open-sesame")
 
 
-def test_existing_data_wins() -> None:
+def test_existing_data_takes_precedence_over_flags() -> None:
     for join in (NOTHING, INIT, JOIN, JoinConfig(server=("http://a:1",))):
         assert start_mode(True, join) is StartMode.RESUME
     assert ignored_settings(StartMode.RESUME, JOIN) == ("--server", "--token")
     assert ignored_settings(StartMode.JOIN, JOIN) == ()
 
 
-def test_an_empty_directory_starts_as_asked() -> None:
+def test_flags_choose_the_start_mode_of_an_empty_directory() -> None:
     assert start_mode(False, NOTHING) is StartMode.SINGLE
     assert start_mode(False, INIT) is StartMode.CLUSTER_INIT
     assert start_mode(False, JOIN) is StartMode.JOIN
@@ -40,7 +40,7 @@ def test_joining_without_a_token_is_refused() -> None:
         start_mode(False, JoinConfig(server=("http://a:1",)))
 
 
-def test_a_founded_cluster_has_one_voter_with_etcds_id_and_an_id_of_its_own() -> None:
+def test_a_new_cluster_has_one_voter_with_etcds_id_and_a_random_cluster_id() -> None:
     founding, other = (found(load({}, {}, {}), secrets.token_bytes) for _ in range(2))
     assert f"{founding.identity.member_id:x}" == "8e9e05c52164694d"
     assert founding.manifest.conf_state.voters == (founding.identity.member_id,)
@@ -70,7 +70,9 @@ SELF = "default=http://localhost:2380"
         ({"initial-cluster": SELF, "initial-cluster-state": "existing"}, None),
     ],
 )
-def test_etcds_settings_say_how_to_start(flags: dict[str, str], expected: StartMode | None) -> None:
+def test_etcds_initial_cluster_flags_choose_the_start_mode(
+    flags: dict[str, str], expected: StartMode | None
+) -> None:
     join = load(flags, {}, {}).join
     if expected is None:
         with pytest.raises(StartRefused, match=r"--initial-cluster.*--server"):
@@ -86,14 +88,16 @@ def test_etcds_settings_say_how_to_start(flags: dict[str, str], expected: StartM
         ("default=http://a:1,n2=http://b:1", "has other peer URLs"),
     ],
 )
-def test_a_list_without_this_server_as_it_is_is_refused(listed: str, reason: str) -> None:
+def test_an_initial_cluster_that_does_not_match_this_server_is_refused(
+    listed: str, reason: str
+) -> None:
     own = {"initial-advertise-peer-urls": "http://elsewhere:1"}
     config = load({"initial-cluster": listed, "token": "open-sesame", **own}, {}, {})
     with pytest.raises(StartRefused, match=reason):
         whom_to_gather_with(config, Proof(None))
 
 
-def test_certificates_prove_peers_only_where_an_authority_was_named() -> None:
+def test_mutual_peer_tls_requires_a_configured_ca_and_https() -> None:
     whole = TlsConfig(cert_file="c", key_file="k", trusted_ca_file="a")
     assert proven_by_certificate(whole, ["https://a:1"])
     assert not proven_by_certificate(whole, ["https://a:1", "http://a:2"])

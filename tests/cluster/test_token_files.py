@@ -1,4 +1,4 @@
-"""A token in a file as people save it is read, or refused with the cause."""
+"""Token files in common encodings are read, and invalid ones are refused with the cause."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def read(path: Path) -> str:
     ],
     ids=["bare", "newline", "blanks", "marked UTF-8", "UTF-16", "big-endian", "a member's own"],
 )
-def test_a_token_is_read_however_it_was_saved(tmp_path: Path, content: bytes) -> None:
+def test_a_token_file_is_read_in_common_encodings(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "token"
     path.write_bytes(content)
     assert read(path) == "open-sesame"

@@ -1,4 +1,4 @@
-"""What a member tells visitors; whatever they send ends their visit and nothing else."""
+"""A member's replies to peer probes. A malformed probe affects only its own connection."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class VisitedReplica(MemberListReplica):
         self.visits = visits
 
     async def accept(self, stream: SimStream) -> None:
-        """Do with a connection what the transport does: other errors would end the replica."""
+        """Handle a connection as the transport does; record errors that would stop a replica."""
         try:
             await self.visits(stream, await read_body(stream, 4096))
         except OSError:
@@ -72,7 +72,7 @@ async def ask(network: SimNetwork, key: Key, wish: str, visitor: Newcomer) -> li
     return await visit(node, "http://n1:2380", key, request, dice.randbytes)
 
 
-def test_the_token_is_told_to_those_alone_who_came_by_certificate() -> None:
+def test_the_token_is_sent_only_to_a_founding_member_with_a_certificate() -> None:
     async def main() -> None:
         replica, network = await site()
         replica.records.append(LATE)
@@ -80,13 +80,13 @@ def test_the_token_is_told_to_those_alone_who_came_by_certificate() -> None:
         by_certificate = await ask(network, CERTIFICATES, ASK, VISITOR)
         assert by_token[:-1] == by_certificate[:-1]
         assert (by_token[-1], by_certificate[-1]) == ("", TOKEN.text)
-        assert by_token[5] is not None  # its place
+        assert by_token[5] is not None  # the cluster origin
         assert (await ask(network, CERTIFICATES, ASK, STRANGER))[5:] == [None, ""]
 
     run_virtual(main)
 
 
-def test_a_stranger_is_let_in_as_by_any_other_way() -> None:
+def test_a_new_server_is_admitted_through_a_peer_probe() -> None:
     async def main() -> None:
         replica, network = await site()
         entered = await ask(network, key_of(TOKEN), ENTER, STRANGER)
@@ -98,7 +98,7 @@ def test_a_stranger_is_let_in_as_by_any_other_way() -> None:
     run_virtual(main)
 
 
-def test_certificates_let_nobody_in_where_they_prove_nothing() -> None:
+def test_certificate_probes_are_rejected_without_mutual_tls() -> None:
     async def main() -> None:
         _, network = await site(by_certificate=False)
         with pytest.raises(VisitRefused, match="--token"):
@@ -115,7 +115,7 @@ def odd(dice: random.Random, depth: int = 3) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_whatever_a_visitor_sends_ends_its_visit_alone(seed: int) -> None:
+def test_random_probes_never_stop_the_replica(seed: int) -> None:
     async def main() -> None:
         replica, network = await site()
         dice, node = random.Random(seed), network.node("v")

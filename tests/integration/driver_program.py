@@ -16,8 +16,8 @@ from typing import Any
 
 import dqlite_py
 
-LARGE_BYTES = 700_000  # more than one message of a transaction holds
-MANY_ROWS = 3000  # more than one response holds
+LARGE_BYTES = 700_000  # larger than one message of a transaction
+MANY_ROWS = 3000  # more than fit in one response
 SCHEMA = """
 CREATE TABLE item(id INTEGER PRIMARY KEY, name TEXT UNIQUE, price REAL, data BLOB);
 CREATE VIRTUAL TABLE note USING fts5(text);
@@ -26,7 +26,7 @@ ALL_ITEMS = "SELECT * FROM item ORDER BY id"
 
 
 def results(connection: Any, module: Any) -> Iterator[Any]:
-    """Use transactions, savepoints, errors, large values and long results; yield what is read."""
+    """Use transactions, savepoints, errors, large values and long results; yield the results."""
     run = connection.execute
     connection.executescript(SCHEMA)
     yield run("INSERT INTO item VALUES (NULL, ?, ?, ?)", ("lämp", 2.5, b"\0\xff")).lastrowid
@@ -76,7 +76,7 @@ def expected() -> list[str]:
 
 
 def main(url: str) -> None:
-    print(dqlite_py.__file__)  # of the release that PYTHONPATH names
+    print(dqlite_py.__file__)  # shows which release PYTHONPATH selected
     with closing(dqlite_py.connect(url)) as connection:
         print(*map(shown, results(connection, dqlite_py)), sep="\n")
     print(shown(asyncio.run(count_with_asyncio(url))))

@@ -1,7 +1,7 @@
 """Real servers on small file systems that another program fills.
 
-Run as ``python -m tests.integration.full_disk_scenes SCENE FILE_SYSTEM SIZE DIRECTORY`` in a mount
-namespace of its own, with which the file systems disappear. The servers' logs are on them too.
+Run as ``python -m tests.integration.full_disk_scenes SCENE FILE_SYSTEM SIZE DIRECTORY`` in a new
+mount namespace, so that the file systems disappear with it. The servers' logs are on them too.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def _free_bytes(member: ServerProcess) -> int:
 
 
 def _fill(member: ServerProcess, leaving_bytes: int = 0) -> None:
-    """Append to a file until the disk has no byte left, or ``leaving_bytes``."""
+    """Append to a file until the disk is full, or has only ``leaving_bytes`` left."""
     with (member.address.directory / "filler").open("ab", buffering=0) as file:
         for step_bytes in (1 << 20, 4096, 1):
             try:
@@ -63,7 +63,7 @@ def _fill(member: ServerProcess, leaving_bytes: int = 0) -> None:
 
 @contextmanager
 def _filled(cluster: Cluster) -> Iterator[None]:
-    """Fill all disks, and keep taking whatever is freed on them."""
+    """Fill all disks, and keep consuming any space that is freed."""
     stop = threading.Event()
 
     def keep_filling() -> None:
@@ -129,7 +129,7 @@ def _database_bytes(member: ServerProcess) -> int:
 
 
 def all_disks_full(cluster: Cluster) -> None:
-    """Servers delete, restart, compact and drop with no byte free, and resume by themselves."""
+    """Servers delete, restart, compact and drop with no byte free, and then recover unaided."""
     _populate(cluster)
     with _filled(cluster):
         _assert_serves(cluster, 0)
@@ -139,7 +139,7 @@ def all_disks_full(cluster: Cluster) -> None:
                 assert stop(member) in (None, 0)
             for member in cluster.members:
                 member.hang_up()
-                member.start(wait=False)  # its log cannot take the line that says it is ready
+                member.start(wait=False)  # the "ready" line cannot be logged on a full disk
             _assert_serves(cluster, deleted)
         client = cluster.members[0].client
         client.compact(client.revision())

@@ -1,4 +1,4 @@
-"""Answers that a real server cuts into parts: RangeStream, and watches that ask for fragments."""
+"""Responses that a real server splits: RangeStream, and watches with fragments."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.kit.workload import Writers
 pytestmark = pytest.mark.process
 
 KEYS = 4
-VALUE = bytes(1_000_000)  # three of them are more than one part
+VALUE = bytes(1_000_000)  # three of these exceed one chunk
 TIMEOUT_S = 30.0
 
 
@@ -52,7 +52,7 @@ def streamed(member: ServerProcess, request: rpc.RangeRequest) -> list[Any]:
     ],
     ids=str,
 )
-def test_the_parts_of_a_stream_are_the_answer_to_the_range(
+def test_the_chunks_of_a_range_stream_add_up_to_the_range_response(
     member: ServerProcess, fields: dict[str, Any]
 ) -> None:
     request = rpc.RangeRequest(key=b"k/", range_end=b"k0", **fields)
@@ -79,7 +79,7 @@ def test_the_parts_of_a_stream_are_the_answer_to_the_range(
     ],
     ids=str,
 )
-def test_what_needs_all_rows_at_once_is_not_streamed(
+def test_range_stream_rejects_sorting_and_revision_filters(
     member: ServerProcess, fields: dict[str, int], reason: str
 ) -> None:
     with pytest.raises(grpc.RpcError) as refused:
@@ -88,7 +88,7 @@ def test_what_needs_all_rows_at_once_is_not_streamed(
     assert refused.value.details() == f"RangeStream does not support {reason}"
 
 
-def test_a_long_list_stays_as_it_was_while_others_write_and_the_file_is_saved() -> None:
+def test_a_long_range_is_stable_during_writes_and_checkpoints() -> None:
     keys = [b"k/%06d" % number for number in range(4_000)]
     with Cluster(size=1, options=Options(snapshot_count=20)) as cluster:
         (lone,) = cluster.start().members
@@ -112,7 +112,7 @@ def test_a_long_list_stays_as_it_was_while_others_write_and_the_file_is_saved() 
                 assert found.count == parts[-1].count == len(keys)
 
 
-def test_a_long_answer_to_a_watch_comes_in_fragments_if_asked_for(member: ServerProcess) -> None:
+def test_a_large_watch_response_is_fragmented_on_request(member: ServerProcess) -> None:
     keys = [b"watched/%d" % number for number in range(KEYS)]
     for key in keys:
         member.client.put(key, VALUE)

@@ -1,4 +1,4 @@
-"""Users on three real servers: what each may do, on every member, over failures."""
+"""Authentication and permissions on three real servers, including failovers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ pytestmark = [
 EMPTY = ("INVALID_ARGUMENT", "etcdserver: user name is empty")
 DENIED = ("PERMISSION_DENIED", "etcdserver: permission denied")
 INVALID = ("UNAUTHENTICATED", "etcdserver: invalid auth token")
-# What anybody may ask, and what concerns tokens that they have.
+# The methods that need no login.
 OPEN = {"AuthStatus", "Authenticate"}
 SERVICES = ("KV", "Lease", "Cluster", "Maintenance", "Auth")
 
@@ -78,7 +78,7 @@ def unary_methods() -> list[tuple[str, Any]]:
 
 
 def filled(request: Any) -> Any:
-    """Return the request so that only the missing user can be wrong with it."""
+    """Fill in a request so that it is valid, and can fail only for lack of a user."""
     for field in ("key", "name", "role", "user"):
         described = request.DESCRIPTOR.fields_by_name.get(field)
         if described is not None:
@@ -91,7 +91,7 @@ def filled(request: Any) -> Any:
 
 
 @pytest.mark.parametrize(("name", "request_"), unary_methods(), ids=[n for n, _ in unary_methods()])
-def test_a_client_without_a_user_gets_nothing(
+def test_unary_calls_require_a_valid_token(
     clients: list[UserClient], root: str, name: str, request_: Any
 ) -> None:
     for client in clients:
@@ -107,7 +107,7 @@ def test_a_client_without_a_user_gets_nothing(
         ("/dqlite.v1.Admin/Check", admin_pb2.CheckRequest()),
     ],
 )
-def test_nor_by_the_other_calls(
+def test_streams_and_admin_calls_require_a_user(
     cluster: Cluster, clients: list[UserClient], root: str, path: str, request_: Any
 ) -> None:
     stream = clients[0]._channel.unary_stream(path)
@@ -115,7 +115,7 @@ def test_nor_by_the_other_calls(
         list(stream(request_.SerializeToString(), timeout=10))
 
 
-def test_nor_by_locks_and_elections(clients: list[UserClient], root: str) -> None:
+def test_locks_and_elections_require_a_user(clients: list[UserClient], root: str) -> None:
     for path, request_ in (
         ("/v3lockpb.Lock/Lock", lock_pb2.LockRequest(name=b"a", lease=1)),
         ("/v3lockpb.Lock/Unlock", lock_pb2.UnlockRequest(key=b"a/1")),
@@ -126,7 +126,7 @@ def test_nor_by_locks_and_elections(clients: list[UserClient], root: str) -> Non
             clients[0]._channel.unary_unary(path)(request_.SerializeToString(), timeout=10)
 
 
-def test_what_anybody_may_ask(clients: list[UserClient], root: str) -> None:
+def test_auth_status_needs_no_login(clients: list[UserClient], root: str) -> None:
     for client in clients:
         status = client.call(rpc.AuthStatusRequest())
         assert status.enabled
@@ -134,7 +134,7 @@ def test_what_anybody_may_ask(clients: list[UserClient], root: str) -> None:
 
 
 @pytest.mark.parametrize(("name", "request_"), unary_methods(), ids=[n for n, _ in unary_methods()])
-def test_a_user_without_the_role_root_manages_nothing(
+def test_administrative_calls_require_the_root_role(
     clients: list[UserClient], root: str, alice: str, name: str, request_: Any
 ) -> None:
     allowed = {"Range", "Put", "DeleteRange", "Txn", "LeaseGrant", "LeaseRevoke", "MemberList"}
@@ -146,7 +146,7 @@ def test_a_user_without_the_role_root_manages_nothing(
         assert result == DENIED
 
 
-def test_a_token_of_one_member_is_good_at_every_other_at_once(
+def test_a_new_token_is_immediately_valid_on_every_member(
     clients: list[UserClient], root: str
 ) -> None:
     for number in range(12):
@@ -159,7 +159,7 @@ def test_a_token_of_one_member_is_good_at_every_other_at_once(
         clients[number % 3].call(local, None, authorization=token)
 
 
-def test_what_is_taken_away_is_taken_away_everywhere_at_once(
+def test_a_revocation_takes_effect_immediately_on_every_member(
     clients: list[UserClient], root: str
 ) -> None:
     clients[0].call(add_user("bob", "x"), root)
@@ -178,7 +178,9 @@ def test_what_is_taken_away_is_taken_away_everywhere_at_once(
         assert outcome(other.call, rpc.PutRequest(key=b"ab"), token) == INVALID
 
 
-def test_watchers_are_judged_one_by_one(clients: list[UserClient], root: str, alice: str) -> None:
+def test_each_watcher_is_authorized_separately(
+    clients: list[UserClient], root: str, alice: str
+) -> None:
     with clients[2].watch(alice) as stream:
         assert stream.watch_key(b"a", b"b").created
         for key, end in ((b"b", b""), (b"a", b"\0"), (b"", b"")):
@@ -199,7 +201,7 @@ def test_watchers_are_judged_one_by_one(clients: list[UserClient], root: str, al
             assert answer.cancel_reason == f"rpc error: {reason}"
 
 
-def test_a_watch_ends_when_its_user_may_not_read_any_more(
+def test_a_watch_is_cancelled_when_its_read_permission_is_revoked(
     clients: list[UserClient], root: str, alice: str
 ) -> None:
     clients[0].call(grant("as", b"n"), root)
@@ -222,7 +224,7 @@ def test_a_watch_ends_when_its_user_may_not_read_any_more(
             stream.__exit__()
 
 
-def test_leases_are_judged_by_the_keys_on_them(
+def test_lease_calls_require_permission_on_the_attached_keys(
     clients: list[UserClient], root: str, alice: str
 ) -> None:
     for lease, key in ((71, b"al"), (72, b"zl")):
@@ -258,7 +260,7 @@ def post(cluster: Cluster, number: int, path: str, body: Any, token: str = "") -
         return error.code, json.load(error)
 
 
-def test_the_gateway_knows_users_by_the_authorization_header(cluster: Cluster, root: str) -> None:
+def test_the_gateway_authenticates_by_the_authorization_header(cluster: Cluster, root: str) -> None:
     status, answer = post(cluster, 0, "kv/range", {"key": "YQ=="})
     assert (status, answer["message"]) == (400, EMPTY[1])
     status, answer = post(cluster, 1, "auth/authenticate", {"name": "alice", "password": "wonder"})
@@ -286,7 +288,7 @@ def test_the_command_line_logs_in(cluster: Cluster, root: str) -> None:
     assert "authentication failed, invalid user ID or password" in wrong.stderr
 
 
-def test_users_and_tokens_outlive_leaders_and_restarts(cluster: Cluster, root: str) -> None:
+def test_users_and_tokens_survive_failovers_and_restarts(cluster: Cluster, root: str) -> None:
     for round_ in range(2):
         leader = leader_of(cluster, root)
         leader.kill()
@@ -317,14 +319,14 @@ def leader_of(cluster: Cluster, token: str) -> Any:
     return eventually(find, "agreement on a leader")
 
 
-def test_switched_off_everybody_may_do_everything_again(
+def test_disabling_auth_allows_anonymous_calls_and_invalidates_tokens(
     clients: list[UserClient], cluster: Cluster, root: str
 ) -> None:
     clients[0].call(grant("as", b"q"), root)  # a connection that outlived the restarts
     clients[1].call(rpc.AuthDisableRequest(), root)
     for client in clients:
         client.call(rpc.PutRequest(key=b"zz"))
-        client.call(rpc.PutRequest(key=b"zz"), root)  # etcd behaviour: not looked at
+        client.call(rpc.PutRequest(key=b"zz"), root)  # etcd behaviour: the token is ignored
         not_enabled = ("FAILED_PRECONDITION", "etcdserver: authentication is not enabled")
         assert outcome(client.log_in, "root", "secret") == not_enabled
     clients[0].call(rpc.AuthEnableRequest())

@@ -1,4 +1,4 @@
-"""Users by client certificates and by JSON web tokens, on three servers under mutual TLS."""
+"""Login by client certificate and by JSON web token, on three servers with mutual TLS."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def refusal(client: UserClient, request: Any, token: str | None = None, **metada
     return caught.value.text
 
 
-def test_the_name_in_a_certificate_is_its_user(ca: Authority, cluster: Cluster) -> None:
+def test_the_common_name_of_a_certificate_is_its_user(ca: Authority, cluster: Cluster) -> None:
     for member in cluster.members:
         with client_of(ca, member, "alice") as alice:
             alice.call(rpc.PutRequest(key=b"a"))
@@ -76,7 +76,9 @@ def test_the_name_in_a_certificate_is_its_user(ca: Authority, cluster: Cluster) 
             assert refusal(stranger, rpc.PutRequest(key=b"a")) == DENIED
 
 
-def test_a_user_without_password_has_its_certificate_only(ca: Authority, cluster: Cluster) -> None:
+def test_a_user_without_a_password_logs_in_only_by_certificate(
+    ca: Authority, cluster: Cluster
+) -> None:
     with client_of(ca, cluster.members[1], "root") as root:
         root.call(add_user("machine", options={"no_password": True}))
         root.call(rpc.AuthUserGrantRoleRequest(user="machine", role="as"))
@@ -86,7 +88,7 @@ def test_a_user_without_password_has_its_certificate_only(ca: Authority, cluster
         assert refusal(machine, login).endswith("password was given for no password user")
 
 
-def test_a_token_goes_before_a_certificate(ca: Authority, cluster: Cluster) -> None:
+def test_a_token_takes_precedence_over_a_certificate(ca: Authority, cluster: Cluster) -> None:
     with client_of(ca, cluster.members[0], "root") as root:
         alice = root.log_in("alice", "wonder")
         assert refusal(root, rpc.PutRequest(key=b"b"), alice) == DENIED
@@ -94,7 +96,7 @@ def test_a_token_goes_before_a_certificate(ca: Authority, cluster: Cluster) -> N
         root.call(rpc.PutRequest(key=b"b"))
 
 
-def test_a_token_says_who_and_until_when_and_is_good_everywhere(
+def test_a_jwt_has_etcds_claims_and_is_valid_on_every_member(
     ca: Authority, cluster: Cluster
 ) -> None:
     with client_of(ca, cluster.members[0], "stranger") as client:
@@ -110,9 +112,7 @@ def test_a_token_says_who_and_until_when_and_is_good_everywhere(
                 assert stream.watch_key(b"a").created
 
 
-def test_a_token_of_an_older_revision_is_told_to_be_renewed(
-    ca: Authority, cluster: Cluster
-) -> None:
+def test_a_jwt_of_an_older_auth_revision_is_rejected(ca: Authority, cluster: Cluster) -> None:
     with client_of(ca, cluster.members[0], "root") as root:
         old = root.log_in("alice", "wonder")
         root.call(add_user("somebody", "x"))
@@ -123,7 +123,7 @@ def test_a_token_of_an_older_revision_is_told_to_be_renewed(
             client.call(rpc.PutRequest(key=b"a"), client.log_in("alice", "wonder"))
 
 
-def test_through_the_gateway_a_certificate_is_nobody(ca: Authority, cluster: Cluster) -> None:
+def test_the_gateway_ignores_client_certificates(ca: Authority, cluster: Cluster) -> None:
     pair = ca.issue("root")
     context = ssl.create_default_context(cafile=str(ca.path))
     context.load_cert_chain(pair.certificate, pair.key)
@@ -138,7 +138,7 @@ def test_through_the_gateway_a_certificate_is_nobody(ca: Authority, cluster: Clu
         assert refusal(root, put, **{"grpcgateway-accept": "*/*"}) == EMPTY
 
 
-def test_sql_over_http_knows_certificates_and_passwords(ca: Authority, cluster: Cluster) -> None:
+def test_sql_over_http_accepts_certificates_and_passwords(ca: Authority, cluster: Cluster) -> None:
     def ask(name: str, **headers: str) -> int:
         pair = ca.issue(name)
         context = ssl.create_default_context(cafile=str(ca.path))
@@ -156,11 +156,11 @@ def test_sql_over_http_knows_certificates_and_passwords(ca: Authority, cluster: 
     assert ask("alice") == ask("stranger") == 403
     assert ask("stranger", Authorization=f"Basic {password}") == 200
     with client_of(ca, cluster.members[0], "root") as root:
-        root.call(add_user("newcomer", "x"))  # tokens from before do not do any more
+        root.call(add_user("newcomer", "x"))  # invalidates earlier tokens
     assert ask("stranger", Authorization=f"Basic {password}") == 200
 
 
-def test_a_member_without_the_private_key_takes_tokens_and_gives_none(
+def test_a_member_without_the_private_key_verifies_tokens_but_issues_none(
     ca: Authority, cluster: Cluster
 ) -> None:
     member = cluster.members[2]
@@ -175,7 +175,7 @@ def test_a_member_without_the_private_key_takes_tokens_and_gives_none(
     member.restart()
 
 
-def test_a_key_that_does_not_do_stops_the_start(cluster: Cluster, ca: Authority) -> None:
+def test_an_unusable_signing_key_fails_the_start(cluster: Cluster, ca: Authority) -> None:
     member = cluster.members[2]
     member.kill()
     other = ca.issue("other").key

@@ -89,7 +89,7 @@ class Site:
         self.writer = self.add("writer", "box", WRITE)
 
     def add(self, name: str, database: str, *kind: int) -> str:
-        """Add a user with a right on one database, and return its token."""
+        """Add a user with a permission on one database, and return its token."""
         permission = grant(name, f"dqlite/sql/{database}".encode(), b"", *kind)
         role = rpc.AuthRoleAddRequest(name=name)
         for request in (add_user(name, "sesame"), role, permission, grant_role(name, name)):
@@ -110,7 +110,7 @@ def site() -> Iterator[Site]:
 
 @pytest.fixture(scope="module")
 def open_server() -> Iterator[ServerProcess]:
-    """A server without users, and with the default --cors besides one named origin."""
+    """A server without authentication, whose --cors has "*" and one named origin."""
     with Cluster(size=1, options=Options(extra=(*FLAGS, f"--cors=*,{FRIEND}"))) as cluster:
         yield cluster.start().members[0]
 
@@ -145,7 +145,7 @@ def test_errors_quote_stored_values_only_to_readers(site: Site, sql: str) -> Non
 
 
 @pytest.mark.parametrize("sql", MISTAKES)
-def test_a_write_only_user_learns_of_its_own_mistakes(site: Site, sql: str) -> None:
+def test_a_write_only_user_sees_errors_that_quote_no_stored_values(site: Site, sql: str) -> None:
     assert set(error_texts(site, site.writer, sql)) == {MISTAKES[sql]}
 
 
@@ -195,7 +195,7 @@ def test_a_revocation_interrupts_endless_statements(site: Site) -> None:
 
 
 def under_way(server: ServerProcess) -> int:
-    """Return the number of Execute and Query calls that have no status yet."""
+    """Return the number of Execute and Query calls in flight."""
     signs = {"grpc_server_started_total": 1, "grpc_server_handled_total": -1}
     return sum(
         signs.get(line.partition("{")[0], 0) * int(float(line.split()[-1]))
@@ -204,7 +204,7 @@ def under_way(server: ServerProcess) -> int:
     )
 
 
-def test_a_revocation_cuts_off_a_dump(site: Site) -> None:
+def test_a_revocation_aborts_a_dump(site: Site) -> None:
     rows = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n LIMIT 200) "
     with closing(SqlClient(site.endpoint, site.root)) as root:
         root.call("CreateDatabase", pb.CreateDatabaseRequest(name="large"))

@@ -56,7 +56,7 @@ def tls_flags(folder: Path) -> list[str]:
 
 
 def assert_rotated(cluster: Sequence[Machine], old: Path) -> None:
-    """Assert that all trust one new CA, and that nothing of the old one is left or accepted."""
+    """Assert that all machines trust one new CA, and neither keep nor accept the old one."""
     (bundle,) = {machine.files()["ca.crt"] for machine in cluster}
     assert bundle.count(b"BEGIN") == 1
     before = {path.read_bytes() for path in old.iterdir() if path.name != "token"}
@@ -145,7 +145,7 @@ def test_a_go_client_that_was_restarted_after_the_first_step_keeps_working(tmp_p
 
 
 @pytest.mark.long
-def test_a_former_token_gets_nothing_while_peers_still_accept_it(tmp_path: Path) -> None:
+def test_enrollment_rejects_a_former_token_that_peers_still_accept(tmp_path: Path) -> None:
     with machines(tmp_path, 1) as (machine,):
         install([machine])
         data_dir = f"--data-dir={machine.address.data_dir}"
@@ -236,7 +236,7 @@ class Killed(BaseException):
 
 @contextmanager
 def failing_call(name: str, number: int, error: BaseException) -> Iterator[None]:
-    """Raise ``error`` in place of the call of ``os.<name>`` with this number."""
+    """Make the call of ``os.<name>`` with index ``number`` raise ``error``."""
     real: Callable[..., Any] = getattr(os, name)
     calls = iter(range(1 << 30))
 

@@ -1,4 +1,4 @@
-"""A real server with certificates as people have them."""
+"""A real server with revocation lists and certificate files in real-world formats."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def is_served(member: ServerProcess, ca: Authority, pair: Pair) -> bool:
     return True
 
 
-def test_an_old_revocation_list_shuts_out_whom_it_names_and_nobody_else(tmp_path: Path) -> None:
+def test_an_expired_revocation_list_rejects_only_the_certificates_it_names(tmp_path: Path) -> None:
     ca, other = Authority(tmp_path / "pki"), Authority(tmp_path / "other", "other")
     good, bad, stranger = ca.issue("good"), ca.issue("bad"), other.issue("stranger")
     revoked = ca.revoke(bad, days=-1, encoding=Encoding.DER)
@@ -49,7 +49,7 @@ def test_an_old_revocation_list_shuts_out_whom_it_names_and_nobody_else(tmp_path
         assert b"Traceback" not in member.log()
 
 
-def test_files_from_any_editor_serve(tmp_path: Path) -> None:
+def test_files_with_a_bom_crlf_or_utf_16_are_accepted(tmp_path: Path) -> None:
     ca = Authority(tmp_path / "pki")
     client, server = ca.issue("client"), ca.issue("server")
     trusted = tmp_path / "saved.crt"
@@ -61,7 +61,7 @@ def test_files_from_any_editor_serve(tmp_path: Path) -> None:
         assert is_served(member, ca, client)
 
 
-def test_a_start_with_a_file_that_does_not_do_ends_in_one_line(tmp_path: Path) -> None:
+def test_a_mismatched_key_fails_the_start_with_one_line(tmp_path: Path) -> None:
     ca = Authority(tmp_path / "pki")
     server = ca.issue("server")
     server.key.write_bytes(ca.issue("another").key.read_bytes())

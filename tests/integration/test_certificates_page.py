@@ -1,4 +1,4 @@
-"""The commands of docs/certificates.md, run as they stand there, make a cluster under TLS."""
+"""The commands in docs/certificates.md, run as written, create a cluster with TLS."""
 
 from __future__ import annotations
 
@@ -34,27 +34,28 @@ def blocks() -> list[str]:
 
 
 def command(block: str, folder: Path) -> list[str]:
-    """Return a command of the page for a process that runs elsewhere."""
-    name, *words = shlex.split(block.replace("\\\n", " "))  # which shlex takes for a word
+    """Convert a documented command to an argument list that works from any directory."""
+    name, *words = shlex.split(block.replace("\\\n", " "))  # shlex does not join continued lines
     assert name == "dqlite-py"
     return OWN + [str(folder / word) if (folder / word).is_file() else word for word in words]
 
 
 def server(block: str, folder: Path, name: str) -> ServerProcess:
-    """Return the member that a command of the page starts."""
+    """Return the server process for a documented command."""
     address = Address(name, folder / name, 2379, 2380, 2380, 0)
-    own = [f"--data-dir={address.data_dir}", "--listen-metrics-urls="]  # many share this machine
+    # The default port may be in use.
+    own = [f"--data-dir={address.data_dir}", "--listen-metrics-urls="]
     return ServerProcess(address, command(block, folder) + own)
 
 
-def test_the_certificates_of_the_page_make_a_cluster(tmp_path: Path) -> None:
+def test_the_documented_certificates_create_a_cluster(tmp_path: Path) -> None:
     make, first, second, status = blocks()
     subprocess.run(["bash", "-euc", make], cwd=tmp_path, check=True, capture_output=True)
     founder = server(first, tmp_path, "n1")
     try:
         founder.start()
         printed = run([*OWN, "token", f"--data-dir={founder.address.data_dir}"])
-        assert printed.stdout.startswith("K10")  # the authority vouches for the server
+        assert printed.stdout.startswith("K10")  # the CA verifies the server, so the token pins it
         joiner = server(second.replace("TOKEN", printed.stdout.strip()), tmp_path, "n2")
         try:
             joiner.start()

@@ -1,4 +1,4 @@
-"""A real server in the last days of its certificates."""
+"""A real server whose certificates are about to expire."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SERIES = "dqlite_tls_certificate_expiry_timestamp_seconds"
 DAY_S = 86400
 
 
-def test_the_end_of_each_certificate_is_told_and_a_renewed_file_noticed(tmp_path: Path) -> None:
+def test_certificate_expiry_is_reported_and_follows_a_renewed_file(tmp_path: Path) -> None:
     ca = Authority(tmp_path / "pki")
     pair = ca.issue("n1", days=5)
     with tls_server(tmp_path / "member", pair, f"--trusted-ca-file={ca.path}") as member:
@@ -38,13 +38,13 @@ def test_the_end_of_each_certificate_is_told_and_a_renewed_file_noticed(tmp_path
         assert scrape(member).of(SERIES, kind="server") > ends_s + 80 * DAY_S
 
 
-def test_own_certificates_are_renewed_without_a_restart(tmp_path: Path) -> None:
+def test_auto_tls_certificates_are_renewed_without_a_restart(tmp_path: Path) -> None:
     options = Options(extra=("--auto-tls", "--peer-auto-tls"))
     with Cluster(under_test(), size=1, options=options, directory=tmp_path) as cluster:
         (member,) = cluster.members
         member.start(command=under_https(member.command))
         folder = member.address.data_dir / "pki"
-        # As it would be after most of a year.
+        # Install a certificate that is almost a year old.
         began = now_utc() - timedelta(days=360)
         old, key = make_pair(["127.0.0.1", "localhost"], validity_years=1, now=began)
         (folder / "auto-client.key").write_bytes(key)

@@ -1,4 +1,4 @@
-"""The secret of a running cluster is changed, server by server, and writes go on."""
+"""Rotation of a running cluster's token, one server at a time, while writes continue."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NEW = "another-secret"
 
 
 def token(member: ServerProcess, *arguments: str) -> tuple[int, str, str]:
-    """Run a command about the secret of a member; return its exit code and what it printed."""
+    """Run `dqlite-py token` on a member's data directory; return exit code, stdout, stderr."""
     folder = f"--data-dir={member.address.data_dir}"
     done = run([sys.executable, "-m", "dqlite_py", "token", *arguments, folder])
     return done.returncode, done.stdout, done.stderr
@@ -31,7 +31,7 @@ def stop_and_start(member: ServerProcess) -> None:
 
 
 def joins_with(cluster: Cluster, newcomer: ServerProcess, secret: str) -> bool:
-    """Tell whether a server with this secret is let in; it is gone again afterwards."""
+    """Return whether a server with this token can join; remove the server again if so."""
     command = [part.replace(TOKEN, secret) for part in newcomer.command]
     newcomer.start(wait=False, command=command)
     try:
@@ -39,7 +39,7 @@ def joins_with(cluster: Cluster, newcomer: ServerProcess, secret: str) -> bool:
     except AssertionError:
         assert b"does not accept this token" in newcomer.log()
         return False
-    newcomer.client.wait_connected()  # it may still wait for a start that was refused
+    newcomer.client.wait_connected()  # the client may still be backing off after a refused start
     own = newcomer.client.status().header.member_id
     cluster.members[0].client.call(rpc.MemberRemoveRequest(ID=own))
     newcomer.wait_exit(30.0)
@@ -47,7 +47,7 @@ def joins_with(cluster: Cluster, newcomer: ServerProcess, secret: str) -> bool:
     return True
 
 
-def test_a_cluster_changes_its_secret_under_writes(tmp_path: Path) -> None:
+def test_a_cluster_rotates_its_token_under_writes(tmp_path: Path) -> None:
     file = tmp_path / "new"
     file.write_text(f"{NEW}\n")
     with Cluster(size=4) as cluster:
@@ -58,7 +58,8 @@ def test_a_cluster_changes_its_secret_under_writes(tmp_path: Path) -> None:
             for member in members:
                 code, printed, _ = token(member, "rotate", f"--new-token-file={file}")
                 assert (code, printed) == (0, f"{NEW}\n")
-                assert token(member, "rotate", f"--new-token={NEW}")[0] == 0  # it changes nothing
+                # Repeating it changes nothing.
+                assert token(member, "rotate", f"--new-token={NEW}")[0] == 0
                 stop_and_start(member)
                 assert b"the former secret is accepted too" in member.log()
                 writers.wait_for(20)

@@ -1,4 +1,4 @@
-"""Clusters of servers grow and shrink, and writes go on whatever is added, removed or given up."""
+"""Real clusters grow and shrink, and writes continue through every membership change."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.kit.released import TODAYS, exchange, released_server, runs_as
 pytestmark = pytest.mark.process
 
 NOBODY = "http://127.0.0.1:9"
-WRITE_S = 5.0  # far less than a member that is waited for in vain takes
+WRITE_S = 5.0  # far less than a wait for a missing member would take
 
 
 def peer_url(member: ServerProcess) -> str:
@@ -67,7 +67,7 @@ def test_a_lone_server_grows_by_member_add_and_a_dead_one_is_replaced() -> None:
         assert learners(first) == {peer_url(second), peer_url(third)}
         ids = {one.ID for one in first.client.members().members}
         for added in (second, third):
-            added.start()  # returns when it votes
+            added.start()  # returns once it is a voter
         assert learners(first) == set()
         assert {one.ID for one in first.client.members().members} == ids
 
@@ -83,7 +83,7 @@ def test_a_lone_server_grows_by_member_add_and_a_dead_one_is_replaced() -> None:
         writes_go_on(fourth)
 
 
-def test_a_learner_that_was_asked_for_stays_one_until_it_is_promoted() -> None:
+def test_an_explicit_learner_stays_a_learner_until_it_is_promoted() -> None:
     with Cluster(size=3) as cluster:
         first, second, third = cluster.members
         first.start()
@@ -91,7 +91,7 @@ def test_a_learner_that_was_asked_for_stays_one_until_it_is_promoted() -> None:
         etcdctl_ok(first.address.client, "member", "add", second.name, urls, "--learner")
         second.start(wait=False)
         learner = eventually(lambda: named(first, second.name), "it has served", 30.0)
-        third.start()  # joins as a learner too, and votes when this returns
+        third.start()  # also joins as a learner, and is a voter when this returns
         assert learners(first) == {peer_url(second)}
         writes_go_on(first)
         promotion = rpc.MemberPromoteRequest(ID=learner)
@@ -102,7 +102,7 @@ def test_a_learner_that_was_asked_for_stays_one_until_it_is_promoted() -> None:
         writes_go_on(second)
 
 
-def test_a_join_that_was_given_up_keeps_nobody_waiting_and_ends_by_itself() -> None:
+def test_an_abandoned_join_blocks_nothing_and_is_removed() -> None:
     with Cluster(size=2) as cluster:
         first, second = cluster.members
         first.command = altered("gives-up-joins-soon", first.command)
@@ -120,7 +120,7 @@ def test_a_join_that_was_given_up_keeps_nobody_waiting_and_ends_by_itself() -> N
         assert learners(first) == {NOBODY}
 
 
-def test_a_join_that_never_finished_does_not_keep_out_the_next_try_of_the_same_server() -> None:
+def test_an_unfinished_join_does_not_block_a_retry_by_the_same_server() -> None:
     with Cluster(size=2) as cluster:
         first, second = cluster.members
         first.start()
@@ -135,7 +135,7 @@ def test_a_join_that_never_finished_does_not_keep_out_the_next_try_of_the_same_s
             asyncio.run(join([url], Token.parse(TOKEN), other, secrets.token_bytes))
 
 
-def test_a_member_of_the_released_version_adds_through_a_leader_of_this_one() -> None:
+def test_a_released_member_adds_members_through_a_current_leader() -> None:
     released = released_server()
     with Cluster(size=3) as cluster:
         first, second, old = cluster.members
@@ -147,7 +147,7 @@ def test_a_member_of_the_released_version_adds_through_a_leader_of_this_one() ->
         writes_go_on(old)
         added = {NOBODY, "http://127.0.0.1:10"}
         eventually(lambda: learners(second) == learners(old) == added, "all know of both")
-        exchange(cluster, old, TODAYS)  # it reads what the released version has stored
+        exchange(cluster, old, TODAYS)  # the current version reads the released version's data
         assert learners(old) == added
         with pytest.raises(Refused, match="too many learner members"):
             old.client.call(rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:11"], isLearner=True))

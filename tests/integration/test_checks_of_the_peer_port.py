@@ -1,4 +1,4 @@
-"""Who comes to the peer port without being a member costs no more than a line in the log."""
+"""Connections to the peer port from non-members cause at most a line in the log."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ TIMES = 20
 
 
 def visit(member: ServerProcess, words: bytes) -> None:
-    """Connect, say something, and wait until the server hangs up; without words hang up first."""
+    """Connect, send bytes and wait for the server to close; with no bytes, close first."""
     with socket.create_connection(("127.0.0.1", member.address.real_peer_port), 5.0) as stream:
         if words:
             stream.sendall(words)
             assert stream.recv(1) == b""
 
 
-def test_checks_of_the_port_are_not_logged_and_strangers_once_a_burst() -> None:
+def test_port_checks_are_not_logged_and_garbage_once_per_burst() -> None:
     with Cluster(Dqlite(), 1) as cluster:
         (member,) = cluster.members
         member.start()

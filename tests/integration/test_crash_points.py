@@ -1,4 +1,4 @@
-"""kill -9 at the moments when files are rewritten: the member comes back with everything."""
+"""A member that is killed while it rewrites files restarts without losing data."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SEED = int(os.environ.get("KILL_SEED", "1"))
 KILLS = int(os.environ.get("CRASH_KILLS", "5"))
 BIG_VALUE_BYTES = 8_192
 SNAPSHOT_WRITES = 1_500
-# Enough of the transfer that it is under way, little enough that it is not over.
+# Large enough that the transfer has begun, and small enough that it has not finished.
 PART_OF_TRANSFER_BYTES = 300_000
 MOMENTS_OF_JOIN_S = (0.2, 0.4, 0.6, 0.8)
 
@@ -58,9 +58,9 @@ def test_kills_during_checkpoints_and_trimming_lose_nothing() -> None:
 
 
 def far_behind(cluster: Cluster) -> tuple[ServerProcess, Writers]:
-    """Return a stopped follower that has missed more than the log keeps, with slowed links."""
-    # A member that sent a snapshot keeps it, and the log from there on, for a minute in case it is
-    # wanted again: without a restart the snapshots of the joins would still be there.
+    """Stop a follower until the log has been trimmed past it, then slow down its links."""
+    # A member that sent a snapshot retains it, and the log after it, for a minute. The restart
+    # drops the snapshots of the joins.
     for member in cluster.members:
         member.restart()
     leader = cluster.wait_leader()
@@ -77,7 +77,7 @@ def far_behind(cluster: Cluster) -> tuple[ServerProcess, Writers]:
 
 
 def wait_transfer(cluster: Cluster, behind: ServerProcess) -> None:
-    """Return when part of what the member lacks has reached it."""
+    """Wait until the lagging member has received part of its snapshot."""
     assert cluster.proxy is not None
     proxy, before = cluster.proxy, cluster.proxy.transferred_bytes(behind.name)
     eventually(
@@ -88,7 +88,7 @@ def wait_transfer(cluster: Cluster, behind: ServerProcess) -> None:
 
 
 def generation(member: ServerProcess) -> int:
-    """Return which set of database files a member uses; each received snapshot is a new one."""
+    """Return a member's database generation, which each installed snapshot increases."""
     directory = member.address.data_dir / "db"
     if not directory.exists():
         return 0
@@ -116,7 +116,7 @@ def test_a_kill_during_snapshot_transfer_loses_nothing(slow_cluster: Cluster, vi
 
 
 @pytest.mark.dqlite_only("etcd starts all of its members together")
-def test_a_kill_during_join_leaves_a_server_that_joins_when_started_again() -> None:
+def test_a_server_killed_during_its_join_joins_after_a_restart() -> None:
     with Cluster(under_test()) as cluster:
         first, second, third = cluster.members
         first.start()
@@ -136,7 +136,7 @@ def test_a_kill_during_join_leaves_a_server_that_joins_when_started_again() -> N
 
 
 @pytest.mark.dqlite_only("etcd starts all of its members together")
-def test_a_kill_of_the_first_server_during_a_join_is_survived() -> None:
+def test_a_join_survives_a_kill_of_the_first_server() -> None:
     with Cluster(under_test()) as cluster:
         first, second, third = cluster.members
         first.start()

@@ -44,7 +44,7 @@ class Site:
         shutil.copytree(self.copy, self.data)
 
     def files(self) -> dict[str, bytes]:
-        """Return all files but the spare segment: empty, and made anew at every start."""
+        """Return all files but the spare segment, which is empty and recreated at each start."""
         return {
             str(path.relative_to(self.data)): path.read_bytes()
             for path in sorted(self.data.rglob("*"))
@@ -54,7 +54,7 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    """A lone server that has written, checkpointed and trimmed, then stopped."""
+    """A single server that has written, checkpointed and trimmed its log, then stopped."""
     folder = tmp_path_factory.mktemp("damage")
     with Cluster(Dqlite(), size=1, options=Options(snapshot_count=40), directory=folder) as cluster:
         server = cluster.members[0]
@@ -123,12 +123,12 @@ def make_newer_token(path: Path) -> None:
 
 @dataclass(frozen=True)
 class Damage:
-    """What is done to a file, and what of it the refusal must say besides its path."""
+    """One way to damage a file, and the text that the refusal must contain besides the path."""
 
     file: Callable[[Path], Path]
     do: Callable[[Path], object]
     says: str = "put back a copy"
-    after_replay: bool = False  # by then the member has taken part in an election
+    after_replay: bool = False  # detected only after the member has taken part in an election
 
 
 def make_newer_catalogue(path: Path) -> None:
@@ -178,7 +178,7 @@ DAMAGES = {
 }
 
 
-# Each start of a process takes its time; tests/journal does the rest without one.
+# Starting a process is slow, so the other cases need --long; tests/journal covers them too.
 ALWAYS = {
     "segment flipped",
     "segment cut",
@@ -198,7 +198,7 @@ ALWAYS = {
     "name",
     [name if name in ALWAYS else pytest.param(name, marks=pytest.mark.long) for name in DAMAGES],
 )
-def test_damage_is_refused_by_name_and_nothing_changes(site: Site, name: str) -> None:
+def test_a_damaged_file_is_named_in_the_refusal_and_nothing_changes(site: Site, name: str) -> None:
     damage = DAMAGES[name]
     site.restore()
     path = damage.file(site.data)
@@ -220,7 +220,7 @@ def test_damage_is_refused_by_name_and_nothing_changes(site: Site, name: str) ->
         ), file
 
 
-def test_the_undamaged_copy_starts_with_everything(site: Site) -> None:
+def test_the_undamaged_copy_starts_with_all_data(site: Site) -> None:
     site.restore()
     site.server.start()
     found = {pair.key: pair.value for pair in site.server.client.prefix(b"key ").kvs}

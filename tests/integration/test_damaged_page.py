@@ -1,4 +1,4 @@
-"""The disaster "a damaged page on one member", with real servers: docs/recovery.md tells of it."""
+"""A damaged page on one member of a real cluster, as described in docs/recovery.md."""
 
 from __future__ import annotations
 
@@ -39,9 +39,10 @@ def file_of(server: ServerProcess, ending: str, database: str = "etcd") -> Path:
 
 
 def damage(server: ServerProcess, database: str = "etcd") -> int:
-    """Stop a server and change a bit of a value in its database file; return the page.
+    """Stop a server, flip a bit of a value in its database file, and return the page number.
 
-    After a checkpoint, for what the log brings again is not read from the file.
+    A checkpoint comes first, because pages that are replayed from the log are not read from the
+    file.
     """
     check(server.client, checkpoint=True)
     assert server.terminate() == 0
@@ -58,7 +59,7 @@ def kept(server: ServerProcess) -> list[Path]:
 
 
 @pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
-def test_a_server_replaces_its_damaged_file_by_anothers(tmp_path: Path, leads: bool) -> None:
+def test_a_server_replaces_its_damaged_file_with_a_peers_copy(tmp_path: Path, leads: bool) -> None:
     options = Options(snapshot_count=40)
     with Cluster(Dqlite(), size=3, options=options, directory=tmp_path) as cluster:
         cluster.start()
@@ -88,7 +89,7 @@ def test_a_server_replaces_its_damaged_file_by_anothers(tmp_path: Path, leads: b
         assert seen.of("dqlite_pages_checked_total") >= 10
 
 
-def test_a_lone_server_says_what_to_do(tmp_path: Path) -> None:
+def test_a_single_server_with_a_damaged_page_exits_with_the_remedy(tmp_path: Path) -> None:
     options = Options(snapshot_count=40)
     with Cluster(Dqlite(), size=1, options=options, directory=tmp_path) as cluster:
         (server,) = cluster.start().members
@@ -112,7 +113,7 @@ def test_a_lone_server_says_what_to_do(tmp_path: Path) -> None:
         (["sums", "sums-copy"], b"made anew from the pages as they are"),
     ],
 )
-def test_a_lone_server_with_damaged_checksums_says_so_and_goes_on(
+def test_a_single_server_logs_damaged_checksums_and_continues(
     damaged: list[str], done: bytes, tmp_path: Path
 ) -> None:
     with Cluster(Dqlite(), size=1, directory=tmp_path) as cluster:
@@ -135,7 +136,7 @@ def test_a_lone_server_with_damaged_checksums_says_so_and_goes_on(
 
 
 @pytest.mark.parametrize("asked", ["read", "dump", "dump of the table", "snapshot"])
-def test_whoever_needs_the_damaged_page_of_a_lone_server_hears_why(
+def test_a_request_that_needs_a_damaged_page_gets_the_reason(
     asked: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     options = Options(extra=("--page-check-rate=0",))
@@ -164,7 +165,7 @@ def test_whoever_needs_the_damaged_page_of_a_lone_server_hears_why(
         assert b"in a way it should not" not in server.log()
 
 
-def test_a_copy_is_made_once_the_damaged_file_is_replaced(tmp_path: Path) -> None:
+def test_a_snapshot_succeeds_once_the_damaged_file_is_replaced(tmp_path: Path) -> None:
     options = Options(extra=("--page-check-rate=0",))
     with Cluster(Dqlite(), size=3, options=options, directory=tmp_path) as cluster:
         victim = cluster.start().members[0]
@@ -179,11 +180,11 @@ def test_a_copy_is_made_once_the_damaged_file_is_replaced(tmp_path: Path) -> Non
 
 
 def all_summed(server: ServerProcess) -> bool:
-    """Whether each page of etcd's database has a checksum on the disk."""
+    """Return whether every page of the etcd database has a checksum on disk."""
     path, disk = file_of(server, "sqlite"), OsDisk()
     base = base_index.load(disk, str(path.with_suffix(".base")))
     assert base is not None
-    with TemporaryDirectory() as folder:  # who loads them mends them, and here the server does
+    with TemporaryDirectory() as folder:  # loading repairs the files, so work on copies
         for name in ("etcd.sums", "etcd.sums-copy"):
             with suppress(FileNotFoundError):
                 shutil.copy(path.with_name(name), folder)
@@ -192,7 +193,7 @@ def all_summed(server: ServerProcess) -> bool:
     return sums is not None and len(sums) >= pages and 0 not in sums
 
 
-def test_files_of_the_released_version_get_checksums_and_it_may_be_put_back(tmp_path: Path) -> None:
+def test_released_files_get_checksums_and_survive_a_downgrade(tmp_path: Path) -> None:
     released = released_server()
     with Cluster(released, options=Options(snapshot_count=40), directory=tmp_path) as cluster:
         cluster.start()
@@ -213,7 +214,7 @@ def test_files_of_the_released_version_get_checksums_and_it_may_be_put_back(tmp_
         upgrade()
         put_some()
         exchange(cluster, member, released)
-        put_some()  # into pages whose checksums it does not know of
+        put_some()  # the release does not update the checksums of these pages
         upgrade()
         found = {pair.key for pair in member.client.prefix(b"key ").kvs}
         assert len(found) == next(numbers) == 3 * PUTS

@@ -1,4 +1,4 @@
-"""Data directories as they come: behind links, with names that URIs would read in their own way."""
+"""Unusual data directories: behind symbolic links, with URI characters, or on a tiny disk."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.kit.requirements import MOUNTS, requires
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 
-def test_data_moved_to_another_disk_and_linked_back_is_found(tmp_path: Path) -> None:
+def test_a_moved_and_symlinked_data_directory_is_found(tmp_path: Path) -> None:
     with Cluster(Dqlite(), size=1, directory=tmp_path / "a b") as cluster:
         (server,) = cluster.members
         home, moved = server.address.data_dir, tmp_path / "disk 2?mode=ro&x#50%25 ü"
@@ -37,7 +37,7 @@ def test_data_moved_to_another_disk_and_linked_back_is_found(tmp_path: Path) -> 
         assert not moved.exists()
 
 
-def test_a_disk_without_room_for_a_new_member_gets_nothing(tmp_path: Path) -> None:
+def test_a_disk_too_small_for_a_new_member_is_left_untouched(tmp_path: Path) -> None:
     requires(MOUNTS)
     assert run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(tmp_path)]).returncode == 0
     try:

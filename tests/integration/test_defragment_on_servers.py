@@ -1,4 +1,4 @@
-"""A defragmentation on real servers stops nobody, and shrinks the files of all members."""
+"""Defragmentation on real servers blocks no client, and shrinks the files of all members."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def fill_and_empty(member: ServerProcess) -> None:
 
 
 class Busy:
-    """Somebody who writes and reads all the time; an error ends it and is told."""
+    """A client thread that writes and reads continuously, and records its first error."""
 
     def __init__(self, member: ServerProcess) -> None:
         self.client = member.client
@@ -72,7 +72,7 @@ class Busy:
         self._thread.join()
 
 
-def test_reads_and_writes_go_on_while_the_database_shrinks(cluster: Cluster) -> None:
+def test_reads_and_writes_continue_while_the_database_shrinks(cluster: Cluster) -> None:
     first, second, third = cluster.members
     fill_and_empty(second)
     cluster.wait_level()
@@ -99,7 +99,9 @@ def test_reads_and_writes_go_on_while_the_database_shrinks(cluster: Cluster) -> 
     eventually(files_are_short, "shorter files on all members", 30.0)
 
 
-def test_a_leader_that_dies_in_the_middle_leaves_a_sound_database(cluster: Cluster) -> None:
+def test_killing_the_leader_during_defragmentation_leaves_a_consistent_database(
+    cluster: Cluster,
+) -> None:
     leader = cluster.wait_leader()
     other = next(member for member in cluster.members if member is not leader)
     fill_and_empty(other)

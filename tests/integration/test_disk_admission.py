@@ -73,7 +73,7 @@ def findings(capsys: pytest.CaptureFixture[str], member: ServerProcess) -> str:
     return printed.out + printed.err
 
 
-def test_sql_fills_the_smallest_disk_and_keys_go_on(
+def test_puts_continue_after_sql_fills_the_smallest_disk(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first, small, last = cluster.members

@@ -1,4 +1,4 @@
-"""Endless queries on real threads hold up neither checkpoints, snapshots nor other databases."""
+"""Endless queries on real threads block neither checkpoints, snapshots nor other databases."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def member() -> Iterator[ServerProcess]:
 
 @contextmanager
 def repeating(member: ServerProcess, *jobs: Callable[[SqlClient], object]) -> Iterator[SqlClient]:
-    """Repeat each job on a connection of its own; yield a further client."""
+    """Repeat each job on its own connection, and yield one more client."""
     stop, clients = threading.Event(), [SqlClient(member.address.client) for _ in (0, *jobs)]
 
     def repeat(job: Callable[[SqlClient], object], client: SqlClient) -> None:
@@ -63,7 +63,7 @@ def create(member: ServerProcess, *names: str) -> None:
     client.close()
 
 
-def test_keys_and_other_databases_are_served_beside_endless_queries(member: ServerProcess) -> None:
+def test_keys_and_other_databases_are_served_during_endless_queries(member: ServerProcess) -> None:
     create(member, "noisy", "quiet")
     on_keys, on_noisy = (lambda c: c.query("etcd", ENDLESS)), (lambda c: c.query("noisy", ENDLESS))
     with repeating(member, *[on_keys, on_noisy] * 4) as client:
@@ -75,14 +75,14 @@ def test_keys_and_other_databases_are_served_beside_endless_queries(member: Serv
 
 
 @pytest.mark.long
-def test_a_snapshot_is_made_beside_an_endless_stream_of_rows(member: ServerProcess) -> None:
+def test_a_snapshot_succeeds_during_an_endless_stream_of_rows(member: ServerProcess) -> None:
     create(member, "noisy")
     rows = statement(NUMBERS + "SELECT i FROM c WHERE i % 1000000 = 1")
     request = pb.QueryRequest(database="noisy", statement=rows).SerializeToString()
     with repeating(member) as client, grpc.insecure_channel(member.address.client) as channel:
         stream = channel.unary_stream("/dqlite.v1.SQL/Query")(request)
         next(stream)
-        client.execute("noisy", "INSERT INTO t VALUES(1)")  # behind the stream's snapshot
+        client.execute("noisy", "INSERT INTO t VALUES(1)")  # newer than the stream's snapshot
         chunks = channel.unary_stream("/dqlite.v1.Admin/Snapshot")(b"", timeout=30)
         assert sum(map(len, chunks)) > 1000
         assert "read again" in pb.QueryResponse.FromString(list(stream)[-1]).error.message

@@ -1,4 +1,4 @@
-"""How machines and users get their certificates, and what each certificate opens."""
+"""How machines and users get their certificates, and which ports accept each certificate."""
 
 from __future__ import annotations
 
@@ -94,7 +94,9 @@ def test_a_wrong_token_gets_nothing(founder: Machine, tmp_path: Path) -> None:
         assert list(joiner.files()) == ["token"]
 
 
-def test_a_witness_gets_no_key_and_is_no_client(founder: Machine, tmp_path: Path) -> None:
+def test_a_witness_gets_no_ca_key_and_cannot_act_as_a_client(
+    founder: Machine, tmp_path: Path
+) -> None:
     with machines(tmp_path, 0, witness=True) as (witness,):
         assert witness.provision(f"--server={founder.url}") is None
         names = ["ca.crt", "peer.crt", "peer.key", "server.crt", "server.key", "token"]
@@ -130,7 +132,7 @@ def test_a_response_to_another_request_is_not_trusted(monkeypatch: pytest.Monkey
         enrollment.call("https://127.0.0.1:2379", token, enrollment.STATUS)
 
 
-def test_damaged_requests_are_rejected_or_awaited(founder: Machine) -> None:
+def test_damaged_requests_are_rejected_or_treated_as_incomplete(founder: Machine) -> None:
     service, random = EnrollmentService(str(founder.certs)), Random(1)
     service.token = Token.parse(TOKEN)
     valid = enrollment.request_frame(service.token, {"kind": enrollment.STATUS}).encode()
@@ -181,7 +183,7 @@ def test_an_upgrade_lets_the_server_read_the_ca_key_but_not_the_client_key(tmp_p
         assert owners == ["nobody", "root"]
 
 
-def test_a_users_certificate_is_bounded_private_and_no_peer(
+def test_a_user_certificate_expires_is_private_and_is_refused_by_the_peer_port(
     founder: Machine, tmp_path: Path
 ) -> None:
     folder = tmp_path / "shop"

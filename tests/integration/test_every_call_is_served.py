@@ -1,4 +1,4 @@
-"""What a server says of itself by reflection, and that it serves each of etcd's 49 methods."""
+"""A real server lists all 49 etcd methods by reflection, and serves each of them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ETCDS_METHODS = 49  # of etcd 3.7
 WITHOUT_PATH = {"/etcdserverpb.KV/RangeStream"}
 UNIMPLEMENTED = 12
 TIMEOUT_S = 10.0
-WAIT_S = 1  # for calls that wait for somebody else, or never end
+WAIT_S = 1  # for calls that block or never end
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +61,7 @@ def methods(channel: grpc.Channel) -> dict[str, descriptor_pb2.MethodDescriptorP
 
 
 def end_of(channel: grpc.Channel, path: str, method: descriptor_pb2.MethodDescriptorProto) -> str:
-    """Make a call with an empty request; return OK as soon as anything is answered."""
+    """Call a method with an empty request; return "OK" at the first response, or the error."""
     if not method.server_streaming:
         call = channel.unary_unary(path)
         try:
@@ -90,14 +90,14 @@ def test_every_method_of_etcd_is_served(channel: grpc.Channel) -> None:
     assert unserved == {}
 
 
-def test_every_method_but_one_has_a_path_in_json(
+def test_every_method_except_range_stream_has_a_json_path(
     channel: grpc.Channel, member: ServerProcess
 ) -> None:
     described = methods(channel)
     assert set(METHODS.values()) == set(described) - WITHOUT_PATH
     for path, method in METHODS.items():
         if described[method].server_streaming:
-            continue  # answered line by line; each has a test of its own
+            continue  # streams have their own tests
         url, limit = f"http://{member.address.client}{path}", {"grpc-timeout": f"{WAIT_S}S"}
         request = urllib.request.Request(url, b"{}", limit)
         try:

@@ -1,4 +1,4 @@
-"""A client that asks for all keys over and over does not keep the others from reading."""
+"""A client that floods a server with large range reads does not starve other readers."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def connection(server: ServerProcess) -> tuple[grpc.Channel, grpc.UnaryUnaryMult
     return channel, call
 
 
-def test_other_connections_have_their_turns_in_a_flood_of_large_reads(
+def test_small_reads_are_served_during_a_flood_of_large_reads(
     server: ServerProcess,
 ) -> None:
     (flooding, flood), (other, read) = connection(server), connection(server)

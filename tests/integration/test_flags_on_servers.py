@@ -1,4 +1,4 @@
-"""Flags of etcd's on real servers: what they ask for happens, or one line says why not."""
+"""etcd's flags on real servers: each takes effect, or is refused with a one-line reason."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def ports() -> Iterator[int]:
     return free_ports()
 
 
-def test_a_server_started_as_etcd_would_be(tmp_path: Path, ports: Iterator[int]) -> None:
+def test_a_server_accepts_a_typical_etcd_command_line(tmp_path: Path, ports: Iterator[int]) -> None:
     http_port, log = next(ports), tmp_path / "log.json"
     flags = (
         "--logger=zap",
@@ -94,7 +94,7 @@ def test_a_server_started_as_etcd_would_be(tmp_path: Path, ports: Iterator[int])
             assert not next(watch).events  # a progress notification
 
 
-def test_sql_may_work_for_as_long_as_the_flags_say(tmp_path: Path) -> None:
+def test_the_sql_timeout_flags_interrupt_statements(tmp_path: Path) -> None:
     endless = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r)"
     counts = f"{endless} SELECT count(*) FROM r"
     with lone(tmp_path, "--sql-statement-timeout=200ms", "--sql-query-timeout=300ms") as cluster:
@@ -128,7 +128,7 @@ def test_sql_may_work_for_as_long_as_the_flags_say(tmp_path: Path) -> None:
         (["--nme", "n5"], 2, "No such option '--nme'. Did you mean '--name'?"),
     ],
 )
-def test_what_can_not_be_done_is_refused_in_one_line(
+def test_unusable_flags_are_refused_with_the_reason(
     tmp_path: Path, flags: list[str], code: int, said: str
 ) -> None:
     with lone(tmp_path) as cluster:
@@ -141,7 +141,7 @@ def test_what_can_not_be_done_is_refused_in_one_line(
     assert "Traceback" not in output
 
 
-def test_settings_come_from_etcds_variables_and_from_a_file_alone(tmp_path: Path) -> None:
+def test_settings_can_come_from_etcd_variables_or_a_config_file(tmp_path: Path) -> None:
     with lone(tmp_path / "servers") as cluster:
         (server,) = cluster.members
         flags = dict(part[2:].split("=", 1) for part in server.command if "=" in part)
@@ -168,7 +168,7 @@ def test_settings_come_from_etcds_variables_and_from_a_file_alone(tmp_path: Path
         assert server.client.members().members[0].name == flags["name"]
 
 
-def test_the_version_is_told_as_etcd_tells_it() -> None:
+def test_the_version_output_has_etcds_format() -> None:
     done = run([sys.executable, "-m", "dqlite_py", "server", "--version"])
     assert done.returncode == 0
     assert done.stdout.splitlines()[0] == "etcd Version: 3.6.14"
@@ -188,7 +188,7 @@ def test_a_slow_call_is_logged_with_its_client_over_grpc_and_over_json(tmp_path:
             name = json.dumps({"name": b64encode(b"held").decode()})
             asking.request("POST", "/v3/lock/lock", name, {"grpc-timeout": "1S"})
             assert asking.getresponse().status == 504
-        # Whether the server's clock or the client's ends a call of gRPC first is chance.
+        # Either the server's or the client's deadline may end the gRPC call first.
         for end in (
             "status=(DeadlineExceeded|Canceled) client=127.0.0.1",
             "status=DeadlineExceeded client=127.0.0.2",
@@ -197,7 +197,7 @@ def test_a_slow_call_is_logged_with_its_client_over_grpc_and_over_json(tmp_path:
             eventually(lambda line=line: re.search(line, server.log().decode()), line)
 
 
-def test_two_servers_may_share_a_port_if_both_say_so(tmp_path: Path) -> None:
+def test_two_servers_share_a_port_with_socket_reuse_port(tmp_path: Path) -> None:
     shared = ("--socket-reuse-port",)
     with lone(tmp_path / "a", *shared) as one, lone(tmp_path / "b", *shared) as two:
         (first,), (second,) = one.start().members, two.members
@@ -206,7 +206,7 @@ def test_two_servers_may_share_a_port_if_both_say_so(tmp_path: Path) -> None:
         assert first.running
 
 
-def test_only_named_owners_of_certificates_are_clients(tmp_path: Path) -> None:
+def test_client_cert_allowed_hostname_rejects_other_certificates(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "pki")
     server_pair = authority.issue("server")
     friend = authority.issue("friend", hosts=["friend.example"])

@@ -1,4 +1,4 @@
-"""What three members cost before anybody asks anything of them."""
+"""The memory and CPU use of three idle members."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ IDLE_CPU_MAX_PERCENT = 2.0
 IDLE_WINDOW_S = 5.0
 
 
-def test_members_at_rest_need_little_memory_and_processor_time(
+def test_idle_members_use_little_memory_and_cpu(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("KIT_STARTS", "whole")

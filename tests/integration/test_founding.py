@@ -1,4 +1,4 @@
-"""One unit file for all servers, the same but for the name: first starts, restarts, lost disks."""
+"""Servers with the same command line but for the name: first starts, restarts, lost disks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.dqlite_only,
 ]
 
-WITHIN_S = 120.0  # a start takes a second, and on a machine with other work a minute
+WITHIN_S = 120.0  # a start takes a second, but up to a minute on a busy machine
 
 
 def listed(everyone: Sequence[Address], scheme: str = "http") -> str:
@@ -29,7 +29,7 @@ def listed(everyone: Sequence[Address], scheme: str = "http") -> str:
 
 
 class Together(Dqlite):
-    """Servers that know each other from ``--initial-cluster``, as etcd's do."""
+    """Servers that bootstrap from ``--initial-cluster``, as etcd's do."""
 
     starts_together = True
 
@@ -42,7 +42,7 @@ class Together(Dqlite):
 
 
 class SecureTogether(SecureDqlite):
-    """The same under TLS that verifies both sides, and without a token."""
+    """Servers that bootstrap from ``--initial-cluster`` with mutual TLS and no token."""
 
     starts_together = True
 
@@ -62,7 +62,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def bring_up(*servers: ServerProcess, command: list[str] | None = None) -> None:
-    """Start servers at the same time; return when all are voters that serve."""
+    """Start servers at the same time, and wait until all are voters and serve clients."""
     for server in servers:
         server.start(wait=False, command=command)
     for server in servers:
@@ -70,7 +70,7 @@ def bring_up(*servers: ServerProcess, command: list[str] | None = None) -> None:
 
 
 def refusal_of(server: ServerProcess) -> str:
-    """Return the one line with which a started server ends."""
+    """Wait for a server to refuse its start, and return its one-line message."""
     assert server.wait_exit(WITHIN_S) == 1
     lines = server.log().decode().splitlines()
     assert "Traceback" not in "".join(lines)
@@ -84,14 +84,14 @@ def lose_disk(server: ServerProcess) -> None:
 
 
 def comes_back_without_its_data(lost: ServerProcess, other: ServerProcess) -> None:
-    """Refused, removed, let in again: by the same command line."""
+    """Wipe a server's disk; check that it is refused until its member is removed."""
     lose_disk(lost)
     lost.start(wait=False)
     line = refusal_of(lost)
     member_id = line.partition("member remove ")[2].partition("`")[0]
     assert int(member_id, 16) in {one.ID for one in other.client.members().members}, line
     lost.start(wait=False)
-    assert member_id in refusal_of(lost)  # and again, until somebody acts
+    assert member_id in refusal_of(lost)  # refused again, until an operator removes the member
     removed = run(
         [*lost.command[:3], "member", "remove", member_id, "--endpoints", other.address.client]
     )
@@ -101,7 +101,7 @@ def comes_back_without_its_data(lost: ServerProcess, other: ServerProcess) -> No
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3)))[1::2])
-def test_servers_with_one_command_line_found_one_cluster_in_any_order(
+def test_servers_bootstrap_one_cluster_in_any_start_order(
     cluster: Cluster, order: Sequence[int]
 ) -> None:
     for number in order[:-1]:
@@ -134,7 +134,7 @@ def test_a_server_that_lost_its_disk_is_refused_until_it_is_removed(cluster: Clu
     assert len(founder.client.members().members) == 3
 
 
-def test_a_sole_founder_without_its_data_founds_no_second_cluster(cluster: Cluster) -> None:
+def test_a_sole_founder_that_lost_its_data_creates_no_second_cluster(cluster: Cluster) -> None:
     with Cluster(Dqlite()) as three:
         founder, other, another = three.members
         bring_up(founder)
@@ -146,13 +146,13 @@ def test_a_sole_founder_without_its_data_founds_no_second_cluster(cluster: Clust
         line = refusal_of(founder)
         member_id = line.partition("member remove ")[2].partition("`")[0]
         etcdctl_ok(other.address.client, "member", "remove", member_id)
-        bring_up(founder)  # nobody looks for it any more, but it remembers who did
+        bring_up(founder)  # the dials have stopped, but missed.json has the dialers' URLs
         assert founder.client.get(b"k") == b"v"
         assert len(founder.client.members().members) == 3
 
 
 @pytest.mark.requires(ETCD)
-def test_what_member_add_prints_starts_the_new_member(tmp_path: Path) -> None:
+def test_the_output_of_member_add_starts_the_new_member(tmp_path: Path) -> None:
     with Cluster(Dqlite(), 2, directory=tmp_path) as two:
         first, added = two.members
         bring_up(first)
@@ -183,8 +183,8 @@ def test_peers_with_certificates_need_no_token(tmp_path: Path) -> None:
         assert len(tokens) == 1
 
 
-def test_a_lone_server_with_certificates_is_joined_by_certificate(tmp_path: Path) -> None:
-    """kubeadm starts its second control plane so, and knows no token."""
+def test_a_server_joins_a_single_server_by_certificate(tmp_path: Path) -> None:
+    """kubeadm starts its second control plane this way, without a token."""
     ca = Authority(tmp_path / "pki")
     with Cluster(SecureTogether(ca), 2, directory=tmp_path) as secure:
         first, second = secure.members
@@ -196,7 +196,7 @@ def test_a_lone_server_with_certificates_is_joined_by_certificate(tmp_path: Path
         assert {one.name for one in first.client.members().members} == {"n1", "n2"}
 
 
-def test_servers_that_can_not_prove_themselves_are_refused(cluster: Cluster) -> None:
+def test_bootstrap_without_a_token_or_certificates_is_refused(cluster: Cluster) -> None:
     server = cluster.members[0]
     command = [one for one in server.command if not one.startswith("--token=")]
     server.start(wait=False, command=command)
@@ -206,7 +206,7 @@ def test_servers_that_can_not_prove_themselves_are_refused(cluster: Cluster) -> 
     assert not server.address.data_dir.exists()
 
 
-def test_waiting_servers_end_at_once_when_they_are_told_to(cluster: Cluster) -> None:
+def test_a_server_waiting_for_bootstrap_stops_on_sigterm(cluster: Cluster) -> None:
     server = cluster.members[0]
     server.start(wait=False)
     server.wait_log(b"missing: ", WITHIN_S)

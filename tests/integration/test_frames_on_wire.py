@@ -1,4 +1,4 @@
-"""Raft entries say how SQLite pages change: a follower's log alone rebuilds the database."""
+"""Raft entries carry SQLite page changes, so a follower's log alone rebuilds the database."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ WRITES = 50
 FIRST_ENTRY = 2  # index 1 stands for the founding configuration
 # The first byte of a B-tree page: interior or leaf, index or table (SQLite file format 1.6).
 BTREE_PAGE_KINDS = {2, 5, 10, 13}
-# The first byte of a page of the map: what the page after it is (SQLite file format 1.8).
+# The first byte of a pointer map page: the type of the next page (SQLite file format 1.8).
 PAGE_MAP_KINDS = {1, 2, 3, 4, 5}
 FILE_MAGIC = b"SQLite format 3\0"
 
@@ -51,7 +51,7 @@ def entries_of(data_dir: Path) -> list[Entry]:
 
 
 def is_known(number: int, page: bytes) -> bool:
-    """Tell whether a page is of a b-tree, or where the map of pages lies and part of it."""
+    """Return whether a page is a B-tree page, or a pointer map page in the right position."""
     if (number - 2) % (len(page) // 5 + 1) == 0:
         return page[0] in PAGE_MAP_KINDS
     return page[0] in BTREE_PAGE_KINDS
@@ -85,7 +85,7 @@ def rebuilt(entries: list[Entry]) -> bytes:
 
 
 def hand_leadership(cluster: Cluster, heir: ServerProcess) -> None:
-    """Return when ``heir`` leads."""
+    """Transfer leadership to ``heir``, and wait until it is the leader."""
     target = heir.client.status().header.member_id
 
     def handed() -> bool:
@@ -101,7 +101,7 @@ def hand_leadership(cluster: Cluster, heir: ServerProcess) -> None:
 def test_a_followers_log_holds_the_pages_of_the_whole_database(tmp_path: Path) -> None:
     with Cluster(Dqlite()) as cluster:
         cluster.start()
-        # The first server has the log from its beginning: those that joined got a snapshot.
+        # Only the first server has the log from its start; the others joined with a snapshot.
         follower, leader, _ = cluster.members
         hand_leadership(cluster, leader)
         for number in range(WRITES):

@@ -1,4 +1,4 @@
-"""Strangers at the ports: the server stays up, stays small, and goes on serving who behaves."""
+"""Garbage sent to a server's ports: it stays up, stays small and serves other clients."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def rss_mib(server: ServerProcess) -> float:
 
 @contextmanager
 def served_meanwhile(server: ServerProcess) -> Iterator[None]:
-    """Let a well-behaved client put and get all the while; every answer must be right and soon."""
+    """Run a normal client during the block, and check its results, latency and server memory."""
     done = threading.Event()
     slowest: list[float] = []
     failures: list[BaseException] = []
@@ -80,7 +80,7 @@ def served_meanwhile(server: ServerProcess) -> Iterator[None]:
 
 
 def throw(port: int, *pieces: bytes) -> bytes:
-    """Connect, send, and return what comes back until the server hangs up or says no more."""
+    """Connect, send the chunks, and return the reply until the server closes or is silent."""
     heard = b""
     with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as stranger:
         stranger.settimeout(0.2)
@@ -100,7 +100,7 @@ def h2_frame(
 
 
 def client_garbage(random: Random) -> list[tuple[bytes, ...]]:
-    """Return what is sent to the client port, a connection each."""
+    """Return garbage for the client port: one tuple of chunks per connection."""
     grpc_head = (
         b"POST /etcdserverpb.KV/Put HTTP/1.1\r\nHost: x\r\nContent-Type: application/grpc\r\n"
     )
@@ -128,7 +128,7 @@ def peer_frame(body: bytes) -> bytes:
 
 
 def peer_garbage(random: Random) -> list[tuple[bytes, ...]]:
-    """Return what is sent to the peer port, a connection each."""
+    """Return garbage for the peer port: one tuple of chunks per connection."""
     return [
         *[(random.randbytes(random.randrange(1, 5000)),) for _ in range(10)],
         *[(peer_frame(random.randbytes(random.randrange(1, 400))),) for _ in range(10)],
@@ -136,8 +136,8 @@ def peer_garbage(random: Random) -> list[tuple[bytes, ...]]:
         (b"\0\0\0\0",),
         (b"\0\0",),
         (peer_frame(b"\x90"),),  # an empty array
-        (peer_frame(b"\xdd\xff\xff\xff\xff"),),  # an array that claims four thousand million items
-        (peer_frame(b"\x91" * 200),),  # arrays in arrays
+        (peer_frame(b"\xdd\xff\xff\xff\xff"),),  # an array that claims four billion items
+        (peer_frame(b"\x91" * 200),),  # deeply nested arrays
         (peer_frame(b"\x99\xafdqlite-py peer" + bytes(40)),),
         (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",),
         (PREFACE, SETTINGS),
@@ -153,7 +153,7 @@ PORTS = {
 
 
 @pytest.mark.parametrize("port", PORTS)
-def test_garbage_hurts_nobody(server: ServerProcess, port: str) -> None:
+def test_garbage_does_not_affect_other_clients(server: ServerProcess, port: str) -> None:
     number, garbage = PORTS[port]
     with served_meanwhile(server):
         for pieces in garbage(Random(port)):
@@ -161,7 +161,9 @@ def test_garbage_hurts_nobody(server: ServerProcess, port: str) -> None:
 
 
 @pytest.mark.parametrize("port", PORTS)
-def test_many_silent_connections_hurt_nobody(server: ServerProcess, port: str) -> None:
+def test_many_silent_connections_do_not_affect_other_clients(
+    server: ServerProcess, port: str
+) -> None:
     number = PORTS[port][0](server)
     held: list[socket.socket] = []
     try:
@@ -180,7 +182,7 @@ def test_many_silent_connections_hurt_nobody(server: ServerProcess, port: str) -
             stranger.close()
 
 
-def test_a_stranger_is_told_nothing_about_the_server(server: ServerProcess) -> None:
+def test_replies_to_garbage_leak_no_paths_or_tracebacks(server: ServerProcess) -> None:
     for port in (server.address.real_peer_port, server.address.client_port):
         for pieces in ((b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",), (b"\xff" * 100,)):
             heard = throw(port, *pieces)

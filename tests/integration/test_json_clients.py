@@ -1,4 +1,4 @@
-"""JSON clients of a server process: sizes, streams that are left, and the server's end."""
+"""JSON clients of a real server: size limits, abandoned streams and shutdown."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WATCH_ALL = b'{"create_request":{"key":"AA==","range_end":"AA=="}}'
 
 
 class Stream:
-    """One request on a connection of its own, and its answer as it comes."""
+    """One gateway request on its own connection, whose response is read incrementally."""
 
     def __init__(self, member: ServerProcess, path: str, body: bytes) -> None:
         self._connection = http.client.HTTPConnection(member.address.client, timeout=TIMEOUT_S)
@@ -62,7 +62,7 @@ def figure(member: ServerProcess, name: str) -> float:
     return float(found[1])
 
 
-def test_values_up_to_the_limit_pass_and_larger_ones_are_refused_as_by_etcd(
+def test_the_request_size_limits_match_etcds(
     member: ServerProcess,
 ) -> None:
     value = bytes(range(256)) * 4096  # 1 MiB
@@ -75,7 +75,7 @@ def test_values_up_to_the_limit_pass_and_larger_ones_are_refused_as_by_etcd(
     assert (status, answer["code"]) == (429, 8)
 
 
-def test_a_watch_that_its_client_leaves_is_forgotten(member: ServerProcess) -> None:
+def test_a_watch_is_removed_when_its_client_disconnects(member: ServerProcess) -> None:
     streams = [Stream(member, "watch", WATCH_ALL) for _ in range(20)]
     for stream in streams:
         assert stream.line()["created"]
@@ -91,12 +91,12 @@ def test_a_watch_that_its_client_leaves_is_forgotten(member: ServerProcess) -> N
     )
 
 
-def test_a_client_that_does_not_read_disturbs_nobody(member: ServerProcess) -> None:
+def test_a_stalled_watch_client_does_not_block_writers(member: ServerProcess) -> None:
     with closing(Stream(member, "watch", WATCH_ALL)) as idle:
         for _ in range(40):
             status, _ = ask(member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * 300_000))
             assert status == 200
-        # 12 MB of events are not kept for it, but it gets them all when it reads.
+        # The server does not queue the 12 MB of events, but the client still gets them all.
         assert figure(member, "dqlite_watch_queued_bytes") < 8 * MIB
         assert idle.line()["created"]
         events: list[Any] = []
@@ -106,13 +106,13 @@ def test_a_client_that_does_not_read_disturbs_nobody(member: ServerProcess) -> N
     assert versions == list(range(1, 41))
 
 
-def test_a_server_that_stops_breaks_streams_off_and_ends_in_time(member: ServerProcess) -> None:
+def test_a_stopping_server_ends_its_streams_and_exits_in_time(member: ServerProcess) -> None:
     with closing(Stream(member, "watch", WATCH_ALL)) as stream:
         assert stream.line()["created"]
         assert member.terminate() == 0
         try:
             rest = stream.answer.read()
         except (http.client.IncompleteRead, ConnectionError):
-            return  # broken off
-    # Ended by the server's own word, which is an error.
+            return  # the connection was aborted
+    # Otherwise the stream must end with an error line.
     assert json.loads(rest)["error"]["message"] == "etcdserver: server stopped"

@@ -54,7 +54,7 @@ def test_acknowledged_writes_survive_the_kill_of_any_member(cluster: Cluster) ->
             victim = leader if number % 2 else choose.choice(cluster.members)
             print(f"seed {SEED}, round {number}: killing {victim.name}, leader {leader.name}")
             victim.kill()
-            writers.wait_for(100)  # the others go on without it
+            writers.wait_for(100)  # the other members continue without it
             victim.restart()
             writers.wait_for(100)
         check_round(cluster, writers)

@@ -32,7 +32,7 @@ CONNECTIONS = 20
 STREAMS_PER_CONNECTION = 5
 CONTROLLERS = 10
 COMPACT_S = 2.0
-ABSENT_S = 5.0  # longer than history is kept: such a cache has to list again
+ABSENT_S = 5.0  # longer than the retained history, so the cache must list again
 DOWN_S = 2.0
 LIVELY_S = 20.0  # between kills
 FRESH_AT_END_S = 20.0
@@ -41,7 +41,7 @@ NOTIFY = "--experimental-watch-progress-notify-interval=1s"
 
 @dataclass
 class ApiServer:
-    """All that talks to the store, over ``CONNECTIONS`` connections and a few for writers."""
+    """A simulated kube-apiserver, with ``CONNECTIONS`` cache connections and a few for writers."""
 
     cluster: Cluster
     caches: list[Cache] = field(default_factory=list)
