@@ -11,7 +11,7 @@ spec:
   ports:
     - {name: client, port: 2379}
 ---
-# The members' own names, which they need before they are ready.
+# A headless service for the members' DNS names, which they need before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -44,7 +44,7 @@ metadata:
 spec:
   serviceName: dqlite-py-members
   replicas: 3
-  podManagementPolicy: Parallel # the cluster begins when all are there
+  podManagementPolicy: Parallel # the cluster bootstraps only when all members are running
   selector:
     matchLabels: {app: dqlite-py}
   template:
@@ -67,7 +67,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: dqlite-py
-          image: dqlite-py:latest # as you have pushed it
+          image: dqlite-py:latest # replace with the image that you pushed
           imagePullPolicy: IfNotPresent
           env:
             - name: NAME

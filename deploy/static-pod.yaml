@@ -1,7 +1,7 @@
-# One member on a machine of the control plane, which its kubelet runs before there is any cluster:
-# copy this file to /etc/kubernetes/manifests/, with the machine's own name behind --name.
-# /etc/dqlite-py has the token, and the certificates as docs/certificates.md makes them. Let
-# kube-apiserver find all three as docs/kubernetes.md says.
+# One member on a control plane machine, run by its kubelet before Kubernetes is up. Copy this file
+# to /etc/kubernetes/manifests/, and put the machine's name after --name. /etc/dqlite-py must hold
+# the token and the certificates from docs/certificates.md. Point kube-apiserver at all three
+# members as described in docs/kubernetes.md.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -18,7 +18,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: dqlite-py
-      image: dqlite-py:latest # as you have pushed it, or brought it to this machine
+      image: dqlite-py:latest # the image that you pushed, or loaded on this machine
       imagePullPolicy: IfNotPresent
       args:
         - server
@@ -36,7 +36,7 @@ spec:
         - --peer-key-file=/etc/dqlite-py/peer.key
         - --peer-trusted-ca-file=/etc/dqlite-py/ca.crt
         - --peer-client-cert-auth
-      # Metrics and probes are at port 2381 of this machine alone.
+      # Metrics and probes are served on port 2381, to this machine only.
       readinessProbe:
         httpGet: {host: 127.0.0.1, path: /readyz, port: 2381}
         periodSeconds: 5

@@ -1,7 +1,7 @@
 #!/bin/sh
-# Make FOLDER/dqlite-py-MACHINE: the program, its packages and a Python in one file that runs where
-# there is none. `sh onefile/build.sh PYTHON MACHINE FOLDER`, from the root of a checkout.
-# Nothing of the file runs here, so that any machine can make it for any other.
+# Build FOLDER/dqlite-py-MACHINE: one file with the program, its packages and a Python, for machines
+# without Python. Usage, from the root of a checkout: `sh onefile/build.sh PYTHON MACHINE FOLDER`.
+# No target binary runs during the build, so any architecture can build for any other.
 set -eu
 python=$1 machine=$2 folder=$3
 here=$(dirname "$0")
@@ -15,14 +15,14 @@ case $machine in
     aarch64 | arm64) machine=aarch64 architecture=arm64 loader=ld-linux-aarch64.so.1 ;;
     armv7*)
         machine=armv7l architecture=armhf loader=ld-linux-armhf.so.3 groups='runtime s3'
-        # PyPI has no wheels of these for it. Debian has the first five, google-crc32c is built as
-        # pure Python, and the last two are optional.
+        # PyPI has no wheels of these for this architecture. Debian has the first five,
+        # google-crc32c is built as pure Python, and the last two are optional.
         missing='cffi|lz4|msgpack|pycparser|pyyaml|google-crc32c|deflate|uvloop'
         debian="$debian python3-cffi-backend python3-lz4 python3-msgpack python3-yaml"
         ;;
     *) fail "there are files for x86_64, aarch64 and armv7l; install.sh makes a server of a $machine" ;;
 esac
-# The Python is of the version that runs here, which writes the byte code.
+# The bundled Python has the same version as the one here, which compiles the bytecode.
 version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 case $version in
     3.11) release=bookworm ;;
@@ -40,7 +40,7 @@ trap 'rm -rf "$scratch"' EXIT
 trap 'exit 1' HUP INT TERM
 root=$scratch/root apt=$scratch/apt
 
-# apt-get for another machine, which has nothing installed.
+# Run apt-get for the target architecture, as on a system with no packages installed.
 apt() {
     apt-get -qq -o APT::Architecture="$architecture" -o APT::Architectures::="$architecture" \
         -o Dir::State="$apt" -o Dir::State::status="$apt/status" -o Dir::Cache="$apt" \
@@ -56,8 +56,8 @@ apt update
 # shellcheck disable=SC2086 # these are words
 apt install --yes --download-only --no-install-recommends $debian
 for package in "$apt"/archives/*.deb; do dpkg-deb --extract "$package" "$scratch/system"; done
-# With the library of C that it was made for it runs on any Linux, whatever that has. The loader
-# bears the program's name, because that is what `ps` shows. bin/ is as in a virtual environment.
+# The bundled C library lets Python run on any Linux. The loader has the program's name, because
+# that is what `ps` shows. bin/ has the layout of a virtual environment.
 find "$scratch/system" -regex '.*/lib/[^/]*-linux-gnu[^/]*/[^/]*[.]so[^/]*' -exec cp -P {} "$root/lib" \;
 cp "$root/lib/$loader" "$root/lib/dqlite-py"
 cp "$scratch/system/usr/bin/python$version" "$root/lib/interpreter"
@@ -69,7 +69,7 @@ cp -r "$scratch/system/usr/lib/python$version" "$scratch/system/usr/lib/python3"
 say "2/4: the program and its packages"
 packages=$root/lib/python3/dist-packages
 pip() { "$python" -m pip --quiet --disable-pip-version-check "$@"; }
-# Print the pinned requirements, one a line, each with its hashes.
+# Print the pinned requirements, one per line, each with its hashes.
 pins() {
     for group in $groups; do cat "dqlite_py/requirements/$group.txt"; done |
         sed -e ':join' -e '/\\$/ { N; s/\\\n *//; b join' -e '}'
@@ -90,11 +90,12 @@ rm -rf "${packages:?}/bin"
 pip install "$@" "$scratch"/*.whl
 
 say "3/4: packing, which takes minutes on a busy machine"
-# What no command uses: other services of Amazon's, windows, compilers, the tests of Python itself.
+# Remove what no command uses: AWS services other than S3, GUI modules, compilers and Python's
+# tests.
 find "$packages/botocore/data" -mindepth 1 -maxdepth 1 -type d ! -name s3 -exec rm -r {} +
 rm -rf "${packages:?}/bin" "$packages/boto3/data" "$packages/apsw/tests" "$packages/apsw/sqlite_extra_binaries"
 for name in test idlelib tkinter turtledemo lib2to3 ensurepip; do rm -rf "$root/lib/python$version/$name"; done
-"$python" -m compileall -q --invalidation-mode unchecked-hash "$root/lib" || true # templates are no programs
+"$python" -m compileall -q --invalidation-mode unchecked-hash "$root/lib" || true # templates do not compile
 tar --create --file "$scratch/packed.tar" --owner=0 --group=0 --numeric-owner -C "$root" bin lib
 gzip "$scratch/packed.tar"
 

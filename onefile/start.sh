@@ -1,6 +1,6 @@
 #!/bin/sh
-# dqlite-py with a Python of its own, in one file for MACHINE. What follows this script is unpacked
-# once into a cache, because programs that unpack themselves into /tmp lose files to its cleaning.
+# dqlite-py with a Python of its own, in one file for MACHINE. The archive after this script is
+# unpacked once into a cache directory, not into /tmp, where periodic cleaning would delete files.
 set -eu
 
 fail() {
@@ -8,15 +8,15 @@ fail() {
     exit 1
 }
 
-# Unpack the program into the folder $1.
+# Unpack the program into the directory $1.
 unpack_to() {
-    # As root, tar would give the files to whom they belonged where they were packed.
+    # As root, tar would otherwise restore the owners from the build machine.
     tail -n +"$((lines + 1))" "$0" | tar -xzof - -C "$1" || fail "$1 has no room for 130 MB, or $0 is damaged"
     "$1/bin/python" -I -c '' || fail "this file is for MACHINE, and programs must be allowed in $1"
-    sync # or a power cut would leave empty files under a name that says they are whole
+    sync # otherwise a power loss could leave empty files under the final name
 }
 
-# Unpack it where no other start sees it before it is whole.
+# Unpack under a temporary name, so that a concurrent start never sees an incomplete directory.
 unpack() {
     scratch=$cache/new.$$
     trap 'rm -rf "$scratch"' EXIT
@@ -32,7 +32,7 @@ unpack() {
     forget_others
 }
 
-# Remove earlier versions that nothing runs, and what power cuts left half unpacked.
+# Remove earlier versions that are not running, and directories that a power loss left incomplete.
 forget_others() {
     if [ ! -e /proc/self/exe ]; then return; fi
     for other in "$cache"/*; do
@@ -52,7 +52,7 @@ forget_others() {
 version=VERSION lines=LINES
 if [ -n "${DQLITE_PY_UNPACK-}" ]; then unpack_to "$DQLITE_PY_UNPACK" && exit; fi # for install.sh
 cache=${XDG_CACHE_HOME:-${HOME:+$HOME/.cache}}
-# Only what was unpacked lies in this folder: other versions are removed from it.
+# This directory must hold only unpacked versions, because old ones are deleted from it.
 cache=${DQLITE_PY_CACHE:-${cache:-/var/cache}}/dqlite-py-unpacked
 place=$cache/$version
 if [ ! -d "$place" ]; then unpack; fi

@@ -1,4 +1,4 @@
-"""The committed state of users on every member, whatever becomes of speculation."""
+"""The committed auth state on each member, including after speculation is rolled back."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.kit.users import add_user, grant_role
 
 
 class Member:
-    """One member's machine over a database that two members can share a copy of."""
+    """One member's state machine. Two members can share a database file to imitate replication."""
 
     def __init__(self, path: Path) -> None:
         self.session = apsw.Connection(str(path))
@@ -34,7 +34,7 @@ class Member:
             self.machine.open(self.session)
 
     def add(self, name: str) -> bytes:
-        """Execute the adding of a user as a batch of one; return its note."""
+        """Add a user in a batch of one command, and return the batch's entry metadata."""
         command = Command(Kind.USER_ADD, add_user(name))
         with self.session:
             self.machine.execute(self.session, command)
@@ -45,7 +45,7 @@ class Member:
         self.machine.applied(1, note)
 
     def load(self) -> None:
-        """Do once what the auth service does in the background."""
+        """Reload the stale state once, as the auth service does in the background."""
 
         async def load() -> None:
             serial = await self.book.wanted()
@@ -68,7 +68,7 @@ def users(member: Member) -> list[str]:
     return asyncio.run(known())
 
 
-def test_nothing_is_known_to_others_before_it_is_committed(member: Member) -> None:
+def test_a_change_is_invisible_until_it_is_committed(member: Member) -> None:
     note = member.add("alice")
     assert users(member) == []
     member.apply(note)
@@ -77,7 +77,7 @@ def test_nothing_is_known_to_others_before_it_is_committed(member: Member) -> No
 
 def test_a_rolled_back_change_is_not_mistaken_for_another_leaders(member: Member) -> None:
     lost = member.add("alice")
-    # Leadership is lost: the tables go back, and another leader's change arrives in their place.
+    # Leadership is lost: the tables are rolled back, and another leader's change replaces ours.
     with member.session:
         member.session.execute("DELETE FROM auth_users")
         member.session.execute("DELETE FROM auth")
@@ -88,7 +88,7 @@ def test_a_rolled_back_change_is_not_mistaken_for_another_leaders(member: Member
     note = other.note()
     assert decode_note(note).auth != decode_note(lost).auth
     member.apply(note)
-    assert not member.book.is_off  # not known for sure
+    assert not member.book.is_off  # the state is stale
     member.load()
     assert users(member) == ["bob"]
 
@@ -103,7 +103,7 @@ def test_equal_changes_make_equal_versions_everywhere(tmp_path: Path) -> None:
     assert notes[0][0] != notes[0][1]
 
 
-def test_a_refused_request_leaves_no_trace_in_the_note(member: Member) -> None:
+def test_a_refused_request_leaves_no_auth_version_in_the_metadata(member: Member) -> None:
     member.add("alice")
     mark = member.machine.mark()
     with pytest.raises(refusals.UserAlreadyExists):
@@ -112,7 +112,7 @@ def test_a_refused_request_leaves_no_trace_in_the_note(member: Member) -> None:
     assert decode_note(member.machine.note()).auth is None
 
 
-def test_a_savepoint_that_is_rolled_back_takes_its_users_along(member: Member) -> None:
+def test_rolling_back_a_savepoint_undoes_its_user_changes(member: Member) -> None:
     mark = member.machine.mark()
     member.machine.execute(member.session, Command(Kind.USER_ADD, add_user("alice")))
     member.machine.restore(mark)
@@ -120,7 +120,7 @@ def test_a_savepoint_that_is_rolled_back_takes_its_users_along(member: Member) -
     assert decode_note(member.machine.note()).auth is None
 
 
-def test_who_needs_a_stale_state_waits_until_it_is_read(tmp_path: Path) -> None:
+def test_a_reader_of_a_stale_state_waits_for_the_reload(tmp_path: Path) -> None:
     leader, follower = Member(tmp_path / "shared"), Member(tmp_path / "shared")
     leader.lead()
     note = leader.add("alice")
@@ -138,7 +138,7 @@ def test_who_needs_a_stale_state_waits_until_it_is_read(tmp_path: Path) -> None:
     assert asyncio.run(wait()) == ["alice"]
 
 
-def test_a_state_read_before_the_latest_news_does_not_count(tmp_path: Path) -> None:
+def test_a_reload_that_precedes_the_latest_change_is_discarded(tmp_path: Path) -> None:
     leader, follower = Member(tmp_path / "shared"), Member(tmp_path / "shared")
     leader.lead()
     follower.apply(leader.add("alice"))
@@ -155,11 +155,11 @@ def test_a_state_read_before_the_latest_news_does_not_count(tmp_path: Path) -> N
     assert users(follower) == ["alice", "bob"]
 
 
-def test_a_change_is_told_at_once_and_again_when_it_is_known(tmp_path: Path) -> None:
+def test_listeners_are_notified_at_apply_and_waiters_after_the_reload(tmp_path: Path) -> None:
     leader, follower = Member(tmp_path / "shared"), Member(tmp_path / "shared")
     leader.lead()
     follower.apply(leader.add("alice"))
-    follower.load()  # known, but nobody has looked yet
+    follower.load()  # loaded, but ``wait_for_change`` has not consumed it
     told: list[bool] = []
     follower.book.subscribe(lambda: told.append(True))
     follower.apply(leader.add("bob"))
@@ -168,7 +168,7 @@ def test_a_change_is_told_at_once_and_again_when_it_is_known(tmp_path: Path) -> 
     async def wait() -> None:
         known = asyncio.ensure_future(follower.book.changed())
         await asyncio.sleep(0)
-        assert not known.done()  # or watchers would be judged by what was true before
+        assert not known.done()  # otherwise watchers would be authorized by the old state
         serial = await follower.book.wanted()
         follower.book.loaded(serial, tables.load(follower.session))
         await known
@@ -184,7 +184,7 @@ def test_users_are_known_after_a_restart(member: Member, tmp_path: Path) -> None
     assert again.book.state == member.book.state
 
 
-def test_a_store_from_before_there_were_users_has_none(tmp_path: Path) -> None:
+def test_a_database_without_auth_tables_has_no_users(tmp_path: Path) -> None:
     session = apsw.Connection(str(tmp_path / "old"))
     book = AuthBook()
     book.reloaded(session)
@@ -193,7 +193,7 @@ def test_a_store_from_before_there_were_users_has_none(tmp_path: Path) -> None:
     assert tables.token_user(session, b"x") is None
 
 
-def test_users_that_cannot_be_read_for_long_time_the_request_out(
+def test_a_request_times_out_if_the_reload_takes_too_long(
     member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dqlite_py.auth.book.WAIT_S", 0.01)

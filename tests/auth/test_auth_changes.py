@@ -1,4 +1,4 @@
-"""Users and roles: what changes, what is refused, and the revision."""
+"""Changes of users and roles: their effects, their errors, and the auth revision."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def etcd() -> SingleAuth:
     return SingleAuth()
 
 
-def test_the_first_revision_is_one_and_every_change_adds_one_but_enabling(
+def test_the_revision_starts_at_one_and_every_change_but_enabling_adds_one(
     etcd: SingleAuth,
 ) -> None:
     assert etcd.book.state.revision == 1
@@ -26,18 +26,18 @@ def test_the_first_revision_is_one_and_every_change_adds_one_but_enabling(
     etcd.change(rpc.AuthEnableRequest())
     assert etcd.book.state.revision == 7
     assert etcd.book.state.enabled
-    etcd.change(rpc.AuthEnableRequest(), etcd.root)  # again: nothing happens
+    etcd.change(rpc.AuthEnableRequest(), etcd.root)  # repeated: no effect
     etcd.change(rpc.AuthDisableRequest(), etcd.root)
     assert etcd.book.state.revision == 8
     etcd.change(rpc.AuthDisableRequest())
     assert etcd.book.state.revision == 8
 
 
-def test_what_is_known_is_what_the_tables_hold(etcd: SingleAuth) -> None:
+def test_the_cached_state_equals_the_tables(etcd: SingleAuth) -> None:
     etcd.populate()
     etcd.change(grant("as", b"x", b"", READ), etcd.root)
     etcd.change(grant("as", b"x", b"y", WRITE), etcd.root)
-    etcd.change(grant("as", b"x", b"", WRITE), etcd.root)  # in place of the first
+    etcd.change(grant("as", b"x", b"", WRITE), etcd.root)  # replaces the first
     assert [one[:2] for one in etcd.book.state.roles["as"]] == [
         (b"a", b"b"),
         (b"x", b""),
@@ -47,12 +47,12 @@ def test_what_is_known_is_what_the_tables_hold(etcd: SingleAuth) -> None:
     assert tables.load(etcd.replica.session) == etcd.book.state
 
 
-def test_a_role_that_goes_goes_from_its_users(etcd: SingleAuth) -> None:
+def test_deleting_a_role_revokes_it_from_its_users(etcd: SingleAuth) -> None:
     etcd.populate()
     etcd.change(rpc.AuthRoleDeleteRequest(role="as"), etcd.root)
     assert etcd.book.state.users["alice"].roles == ()
     assert tables.load(etcd.replica.session) == etcd.book.state
-    # A new role of that name is not given to whom the old one was.
+    # The old role's users do not get a new role of the same name.
     etcd.change(rpc.AuthRoleAddRequest(name="as"), etcd.root)
     assert tables.load(etcd.replica.session).users["alice"].roles == ()
 
@@ -100,7 +100,7 @@ REFUSED: list[tuple[Any, type[refusals.AuthRefusal]]] = [
 
 
 @pytest.mark.parametrize(("request_", "refusal"), REFUSED)
-def test_a_change_that_makes_no_sense_changes_nothing(
+def test_an_invalid_change_has_no_effect(
     etcd: SingleAuth, request_: Any, refusal: type[refusals.AuthRefusal]
 ) -> None:
     etcd.populate()
@@ -112,7 +112,7 @@ def test_a_change_that_makes_no_sense_changes_nothing(
 
 
 @pytest.mark.parametrize(("request_", "refusal"), REFUSED)
-def test_only_root_learns_why_a_change_makes_no_sense(
+def test_only_root_sees_why_a_change_is_invalid(
     etcd: SingleAuth, request_: Any, refusal: type[refusals.AuthRefusal]
 ) -> None:
     etcd.populate()
@@ -124,7 +124,7 @@ def test_only_root_learns_why_a_change_makes_no_sense(
         etcd.change(request_, etcd.who("nobody"))
 
 
-def test_enabling_needs_a_root_that_can_do_everything(etcd: SingleAuth) -> None:
+def test_enabling_needs_a_root_user_with_the_root_role(etcd: SingleAuth) -> None:
     with pytest.raises(refusals.RootUserNotExist):
         etcd.change(rpc.AuthEnableRequest())
     etcd.change(add_user("root", "x"))
@@ -135,7 +135,7 @@ def test_enabling_needs_a_root_that_can_do_everything(etcd: SingleAuth) -> None:
     assert etcd.book.state.enabled
 
 
-def test_root_can_go_while_authentication_is_off(etcd: SingleAuth) -> None:
+def test_root_can_be_deleted_while_authentication_is_off(etcd: SingleAuth) -> None:
     etcd.populate(enable=False)
     etcd.change(rpc.AuthUserRevokeRoleRequest(name="root", role="root"))
     etcd.change(rpc.AuthUserDeleteRequest(name="root"))
@@ -154,7 +154,7 @@ def test_passwords_are_hashed_and_a_user_may_have_none(etcd: SingleAuth) -> None
     assert "wonder" not in written
 
 
-def test_reads_tell_names_in_order_and_roots_role_as_everything(etcd: SingleAuth) -> None:
+def test_lists_are_sorted_and_the_root_role_covers_all_keys(etcd: SingleAuth) -> None:
     etcd.populate()
     etcd.change(rpc.AuthRoleAddRequest(name="root"), etcd.root)
     users = etcd.run(etcd.auth.user_list(rpc.AuthUserListRequest(), etcd.root))
@@ -165,7 +165,7 @@ def test_reads_tell_names_in_order_and_roots_role_as_everything(etcd: SingleAuth
     assert [(one.key, one.range_end, one.permType) for one in role.perm] == [(b"", b"\0", 2)]
 
 
-def test_users_may_look_at_themselves_and_their_roles(etcd: SingleAuth) -> None:
+def test_users_may_read_their_own_account_and_roles(etcd: SingleAuth) -> None:
     etcd.populate()
     etcd.change(rpc.AuthRoleAddRequest(name="other"), etcd.root)
     own = rpc.AuthUserGetRequest(name="alice")

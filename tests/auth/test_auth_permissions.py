@@ -1,4 +1,4 @@
-"""What each request needs leave for, on the state on which it is executed or read."""
+"""The permissions that each request needs, checked against the state that it runs on."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Ask = Callable[[SingleAuth, Caller | None], Any]
 
 @pytest.fixture
 def etcd() -> SingleAuth:
-    """Bob reads r to s, writes w to x, and carol has no role."""
+    """Bob may read the keys from r to s and write those from w to x. Carol has no role."""
     etcd = SingleAuth()
     etcd.populate(enable=False)
     for name, role in (("bob", "rw"), ("carol", "")):
@@ -151,12 +151,12 @@ ALL = {**FOR_BOB, **{f"not for bob: {name}": ask for name, ask in NOT_FOR_BOB.it
 
 
 @pytest.mark.parametrize("ask", FOR_BOB.values(), ids=FOR_BOB)
-def test_what_bob_may_do(etcd: SingleAuth, ask: Ask) -> None:
+def test_permitted_requests_succeed(etcd: SingleAuth, ask: Ask) -> None:
     ask(etcd, etcd.who("bob"))
 
 
 @pytest.mark.parametrize("ask", NOT_FOR_BOB.values(), ids=NOT_FOR_BOB)
-def test_what_bob_may_not_do_has_no_effect(etcd: SingleAuth, ask: Ask) -> None:
+def test_denied_requests_have_no_effect(etcd: SingleAuth, ask: Ask) -> None:
     revision = etcd.machine.revision
     with pytest.raises(refusals.PermissionDenied):
         ask(etcd, etcd.who("bob"))
@@ -165,13 +165,15 @@ def test_what_bob_may_not_do_has_no_effect(etcd: SingleAuth, ask: Ask) -> None:
 
 
 @pytest.mark.parametrize("ask", ALL.values(), ids=ALL)
-def test_root_may_do_all_of_it(etcd: SingleAuth, ask: Ask) -> None:
+def test_root_may_make_every_request(etcd: SingleAuth, ask: Ask) -> None:
     ask(etcd, etcd.root)
 
 
 @pytest.mark.parametrize("ask", ALL.values(), ids=ALL)
 @pytest.mark.parametrize("forwarded", [False, True])
-def test_nobody_may_do_none_of_it(etcd: SingleAuth, ask: Ask, forwarded: bool) -> None:
+def test_an_anonymous_caller_may_make_no_request(
+    etcd: SingleAuth, ask: Ask, forwarded: bool
+) -> None:
     etcd.replica.forwards = forwarded
     for caller in (None, Caller("", 0)):
         with pytest.raises(refusals.UserEmpty):
@@ -187,7 +189,9 @@ NO_KEYS = {
 
 
 @pytest.mark.parametrize("name", ALL)
-def test_a_user_without_roles_may_do_what_concerns_no_key(etcd: SingleAuth, name: str) -> None:
+def test_a_user_without_roles_may_make_only_requests_without_keys(
+    etcd: SingleAuth, name: str
+) -> None:
     if name in NO_KEYS:
         ALL[name](etcd, etcd.who("carol"))
         return
@@ -199,7 +203,7 @@ KEYED = [name for name in FOR_BOB if name not in NO_KEYS]
 
 
 @pytest.mark.parametrize("name", KEYED)
-def test_a_caller_looked_at_before_a_change_must_be_looked_at_again(
+def test_a_caller_authenticated_before_a_change_gets_old_revision(
     etcd: SingleAuth, name: str
 ) -> None:
     before = etcd.who("bob")
@@ -208,15 +212,15 @@ def test_a_caller_looked_at_before_a_change_must_be_looked_at_again(
         FOR_BOB[name](etcd, before)
 
 
-def test_a_refused_look_at_all_leases_leaves_no_statement_open(etcd: SingleAuth) -> None:
+def test_a_denied_lease_list_leaves_no_statement_open(etcd: SingleAuth) -> None:
     with pytest.raises(refusals.PermissionDenied) as caught:
         list_leases(etcd, etcd.who("bob"))
-    # The refusal is still in hand, and with it every frame that it has passed through.
+    # The exception is still referenced, and with it every frame of its traceback.
     etcd.replica.session.execute("VACUUM")  # fails while any statement is active
     assert caught.value
 
 
-def test_all_keys_of_all_leases_are_looked_at(etcd: SingleAuth) -> None:
+def test_attached_keys_lists_the_keys_of_all_leases(etcd: SingleAuth) -> None:
     assert list(leases.attached_keys(etcd.replica.session)) == [b"wl", b"zl"]
     with etcd.replica.session as session:
         for lease in (-5, 3, 1 << 62):
@@ -225,7 +229,7 @@ def test_all_keys_of_all_leases_are_looked_at(etcd: SingleAuth) -> None:
     assert len(list(leases.attached_keys(etcd.replica.session))) == 2702
 
 
-def test_a_command_is_judged_by_the_state_that_it_is_executed_on(etcd: SingleAuth) -> None:
+def test_a_command_is_authorized_by_the_state_that_it_executes_on(etcd: SingleAuth) -> None:
     bob = etcd.who("bob")
     revoked = rpc.AuthUserRevokeRoleRequest(name="bob", role="rw")
     results = etcd.replica.write_batch(
@@ -241,7 +245,7 @@ def test_a_command_is_judged_by_the_state_that_it_is_executed_on(etcd: SingleAut
     assert results[0].header.revision == etcd.machine.revision
 
 
-def test_what_is_judged_by_the_keys_of_a_lease_is_not_quick(etcd: SingleAuth) -> None:
+def test_a_command_authorized_by_the_keys_of_a_lease_does_not_run_inline(etcd: SingleAuth) -> None:
     put_, bob = rpc.PutRequest(key=b"wk", lease=1), etcd.who("bob")
     nested = rpc.TxnRequest(success=[rpc.RequestOp(request_put=put_)])
     for kind, request in ((Kind.PUT, put_), (Kind.TXN, nested)):
@@ -252,7 +256,7 @@ def test_what_is_judged_by_the_keys_of_a_lease_is_not_quick(etcd: SingleAuth) ->
     assert not etcd.machine.is_quick(Command(Kind.AUTH_ENABLE, rpc.AuthEnableRequest()))
 
 
-def test_enabling_counts_for_the_rest_of_its_batch(etcd: SingleAuth) -> None:
+def test_enabling_applies_to_the_rest_of_its_batch(etcd: SingleAuth) -> None:
     etcd.change(rpc.AuthDisableRequest(), etcd.root)
     put_ = Command(Kind.PUT, rpc.PutRequest(key=b"wk"))
     enable = Command(Kind.AUTH_ENABLE, rpc.AuthEnableRequest())
@@ -262,7 +266,7 @@ def test_enabling_counts_for_the_rest_of_its_batch(etcd: SingleAuth) -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.COMPACT, Kind.ALARM])
-def test_upkeep_is_open_to_root_and_to_the_members_themselves(etcd: SingleAuth, kind: Kind) -> None:
+def test_maintenance_is_allowed_for_root_and_for_members(etcd: SingleAuth, kind: Kind) -> None:
     request = {Kind.COMPACT: rpc.CompactionRequest(revision=2), Kind.ALARM: rpc.AlarmRequest()}
     for caller, refusal in (
         (etcd.who("bob"), refusals.PermissionDenied),
@@ -273,7 +277,7 @@ def test_upkeep_is_open_to_root_and_to_the_members_themselves(etcd: SingleAuth, 
     etcd.run(etcd.replica.write(Command(kind, request[kind])))
 
 
-def test_a_read_during_which_users_change_is_not_answered(
+def test_a_read_fails_if_users_change_during_it(
     etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bob, read = etcd.who("bob"), etcd.replica.read_now
@@ -306,7 +310,7 @@ def test_a_read_during_which_authentication_is_enabled_needs_a_user(
         range_(b"rk")(etcd, None)
 
 
-def test_keys_of_a_lease_are_not_told_where_users_are_not_known_to_be_on(
+def test_lease_keys_are_withheld_while_the_auth_state_is_stale(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     etcd = SingleAuth()
@@ -322,7 +326,7 @@ def test_keys_of_a_lease_are_not_told_where_users_are_not_known_to_be_on(
         etcd.run(tables.permit_sight([b"a"], None))
 
 
-def test_a_leader_needs_nobody_to_judge_who_changes_members() -> None:
+def test_a_leader_authorizes_membership_changes_without_a_barrier() -> None:
     etcd = SingleAuth()
     etcd.run(etcd.auth.before_change())
     assert not etcd.replica.barriers
@@ -332,7 +336,7 @@ def test_a_leader_needs_nobody_to_judge_who_changes_members() -> None:
 
 
 @pytest.mark.parametrize("streamed", [False, True])
-def test_a_list_goes_on_while_users_change(
+def test_a_streamed_range_continues_while_users_change(
     etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch, streamed: bool
 ) -> None:
     monkeypatch.setattr(ranges, "HELD_BYTES", 1)

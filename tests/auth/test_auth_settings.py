@@ -1,4 +1,4 @@
-"""The settings of authentication, and what is refused of them."""
+"""The authentication settings and their validation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_the_defaults_are_etcds() -> None:
     assert settings(auth_token="simple") == settings()
 
 
-def test_what_jwt_may_say() -> None:
+def test_valid_jwt_options_are_parsed() -> None:
     whole = "jwt,pub-key=a.pub,priv-key=a.pem,sign-method=RS256,ttl=10m"
     assert settings(auth_token=whole).jwt == JwtConfig("RS256", "a.pub", "a.pem", 600.0)
     least = "jwt,sign-method=HS512,priv-key=secret"
@@ -50,7 +50,7 @@ def test_what_jwt_may_say() -> None:
         "jwt,sign-method=RS256,priv-key=k,ttl=-5m",
     ],
 )
-def test_what_is_no_kind_of_token(text: str) -> None:
+def test_invalid_auth_token_settings_are_refused(text: str) -> None:
     with pytest.raises(InvalidSetting) as refused:
         settings(auth_token=text)
     assert refused.value.setting == "auth-token"
@@ -60,6 +60,6 @@ def test_what_is_no_kind_of_token(text: str) -> None:
     ("name", "value"),
     [("bcrypt_cost", 3), ("bcrypt_cost", 32), ("auth_token_ttl", "5m")],
 )
-def test_numbers_out_of_bounds(name: str, value: Any) -> None:
+def test_numbers_out_of_bounds_are_refused(name: str, value: Any) -> None:
     with pytest.raises(InvalidSetting):
         settings(**{name: value})

@@ -1,8 +1,8 @@
-"""Users on three simulated members while members crash and the network falls apart.
+"""Authentication on three simulated members under crashes and network partitions.
 
-One client manages users at random members, and asks for keys at others with a token that it got
-once. What it is told must always agree with what it was told before: no member may know less than
-another has answered.
+One client changes users on random members, and reads keys on others with a token that it obtained
+once. Every response must be consistent with the earlier ones: no member may use an auth state older
+than one that another member has acknowledged.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ STEPS = 60
 LIMIT_S = 900.0
 PATIENCE_S = 30.0
 
-# Users of the simulation have no passwords: hashing takes real time.
+# Simulated users have no passwords, because hashing takes real time.
 FOUNDING = (
     rpc.AuthUserAddRequest(name="root", options={"no_password": True}),
     grant_role("root", "root"),
@@ -48,7 +48,7 @@ FOUNDING = (
 
 
 class UserMember(SimReplica):
-    """A member with users, whose calls go through the gate."""
+    """A simulated member with authentication, whose calls go through the gate."""
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
         commands = AuthCommands(self.replica, self.machine)
@@ -81,7 +81,7 @@ class UserCluster(SimCluster):
 
 
 async def insist(cluster: SimCluster, method: str, request: Any, token: str = "") -> Any:
-    """Heal everything and ask until somebody answers; a refusal of what was asked is raised."""
+    """Heal all faults and retry until a member responds. A rejection of the request is raised."""
     cluster.network.heal()
     for member in cluster.members:
         if not member.up:
@@ -99,7 +99,7 @@ async def insist(cluster: SimCluster, method: str, request: Any, token: str = ""
 
 
 class Story:
-    """One client's view: whether alice has her role, as far as it was told."""
+    """One client's model of whether alice has her role, according to the responses so far."""
 
     def __init__(self, cluster: SimCluster, seed: int) -> None:
         self._cluster = cluster
@@ -129,7 +129,7 @@ class Story:
         return member if member.up and member.stopped_by is None else None
 
     async def _try(self, method: str, request: Any, token: str) -> str:
-        """Return what one member said: done, denied, or nothing of use."""
+        """Return the outcome of a call to one member: done, denied or inconclusive."""
         member = self._member()
         if member is None:
             return "down"
@@ -154,7 +154,8 @@ class Story:
         if outcome == "done":
             self._granted = not self._granted
         elif outcome == "unknown":
-            # It may even happen later: settle by something that comes after it for sure.
+            # It may still take effect later, so follow it with a call that is certain to come
+            # after.
             await insist(self._cluster, "Auth/UserAdd", _nobody(len(self.told)), self._root)
             answer = await insist(
                 self._cluster, "Auth/UserGet", rpc.AuthUserGetRequest(name="alice"), self._root
@@ -211,7 +212,7 @@ def _nobody(number: int) -> rpc.AuthUserAddRequest:
 
 
 @pytest.mark.parametrize("seed", range(1, 7))
-def test_what_one_member_has_answered_every_other_knows(seed: int, tmp_path: Path) -> None:
+def test_every_member_reflects_acknowledged_auth_changes(seed: int, tmp_path: Path) -> None:
     async def main() -> None:
         cluster = UserCluster(seed, tmp_path)
         await cluster.start()

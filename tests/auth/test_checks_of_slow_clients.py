@@ -1,4 +1,4 @@
-"""What is read to serve a request at all does not wait for the client to take other answers."""
+"""Reads that authorize a request are not blocked by the client's unread responses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.kit.single_auth import SingleAuth
 
 
 class Here:
-    """A reader thread that is none."""
+    """A fake reader that runs its jobs inline instead of on a thread."""
 
     def run(self, job: Callable[[], Any]) -> Awaitable[Any]:
         result = asyncio.get_running_loop().create_future()
@@ -23,10 +23,10 @@ class Here:
         return result
 
     def close(self) -> None:
-        """Nothing runs."""
+        """Do nothing, because there is no thread."""
 
 
-def test_a_client_that_takes_no_answers_keeps_its_leases_and_its_token() -> None:
+def test_a_client_that_reads_no_responses_keeps_its_leases_and_its_token() -> None:
     etcd = SingleAuth()
     etcd.populate(enable=False)
     etcd.grant(1)

@@ -1,4 +1,4 @@
-"""Unions of key intervals against the plain meaning of an interval."""
+"""``KeySet`` compared with a key-by-key model of ranges."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def held(key: bytes, start: bytes, end: bytes) -> bool:
         ([(b"a", b"")], b"a", b"", True),
         ([(b"a", b"")], b"a", b"a\0", True),
         ([(b"a", b"")], b"a", b"b", False),
-        ([(b"a", b"")], b"a", NO_END, False),  # one key is no leave to watch from it on
+        ([(b"a", b"")], b"a", NO_END, False),  # one key does not permit the open range from it
         ([(b"a", b"b")], b"a", b"b", True),
         ([(b"a", b"b")], b"b", b"", False),
         ([(b"a", b"b"), (b"b", b"c")], b"a", b"c", True),  # adjacent
@@ -40,7 +40,7 @@ def held(key: bytes, start: bytes, end: bytes) -> bool:
         ([(b"a", b"z"), (b"b", b"c")], b"a", b"z", True),  # one inside another
         ([(NO_END, NO_END)], NO_END, NO_END, True),
         ([], b"a", b"", False),
-        ([(b"a", b"c")], b"a", b"a", True),  # no keys, from where the user may read
+        ([(b"a", b"c")], b"a", b"a", True),  # an empty range that starts at a readable key
         ([(b"a", b"c")], b"b", b"\0\0", True),
         ([(b"a", b"c")], b"c", b"b", False),
     ],
@@ -53,7 +53,7 @@ def test_an_interval_is_covered(
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_coverage_is_that_of_the_single_keys(seed: int) -> None:
+def test_coverage_matches_that_of_the_individual_keys(seed: int) -> None:
     random = Random(seed)
     for _ in range(50):
         granted = [

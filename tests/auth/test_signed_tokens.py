@@ -1,4 +1,4 @@
-"""JSON web tokens by every method, and the keys that do not do."""
+"""JSON web tokens with every signing method, and invalid keys."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def assign(tokens: SignedTokens, who: Caller = ALICE) -> str:
 
 
 @pytest.mark.parametrize("method", KEYS)
-def test_a_token_tells_its_user_and_revision_until_it_ends(method: str) -> None:
+def test_a_token_identifies_its_user_and_revision_until_it_expires(method: str) -> None:
     clock = Clock()
     tokens = signer(method, clock)
     token = assign(tokens)
@@ -85,7 +85,7 @@ def test_a_token_tells_its_user_and_revision_until_it_ends(method: str) -> None:
 
 
 @pytest.mark.parametrize("method", [name for name in KEYS if not name.startswith("HS")])
-def test_who_has_the_public_key_alone_accepts_and_makes_none(method: str) -> None:
+def test_a_public_key_alone_verifies_tokens_but_issues_none(method: str) -> None:
     token = assign(signer(method))
     keys = signing_keys(method, b"", KEYS[method][1])
     verifier = SignedTokens(keys, ttl_s=300.0, wall_s=Clock().wall_s)
@@ -118,17 +118,17 @@ GOOD = {"username": "alice", "revision": 7, "exp": 1_700_000_300}
         forged({key: value for key, value in GOOD.items() if key != "revision"}),
     ],
 )
-def test_what_does_not_hold_is_refused(token: str) -> None:
+def test_invalid_tokens_are_refused(token: str) -> None:
     with pytest.raises(InvalidAuthToken):
         caller(signer("HS256"), token)
 
 
-def test_claims_that_mean_nothing_here_do_no_harm() -> None:
+def test_unused_claims_are_ignored() -> None:
     token = forged({**GOOD, "aud": "somebody", "iss": "somebody", "sub": "x"})
     assert caller(signer("HS256"), token) == ALICE
 
 
-def test_a_public_key_is_no_shared_secret() -> None:
+def test_a_public_key_is_not_accepted_as_an_hmac_secret() -> None:
     public = KEYS["RS256"][1]
     header = jwt.encode(GOOD, "x" * 64, algorithm="HS256").split(".")[0]
     body = jwt.encode(GOOD, "x" * 64, algorithm="HS256").split(".")[1]
@@ -144,7 +144,7 @@ def test_a_public_key_is_no_shared_secret() -> None:
         ("RS256", b"", b""),
         ("RS256", b"no key", b""),
         ("RS256", b"", b"no key"),
-        ("RS256", KEYS["ES256"][0], b""),  # of another kind
+        ("RS256", KEYS["ES256"][0], b""),  # the wrong key type
         ("ES256", b"", RSA[1]),
         ("RS256", RSA[0], OTHER_RSA[1]),  # not a pair
         ("HS256", b"", SECRET),
@@ -154,12 +154,12 @@ def test_a_public_key_is_no_shared_secret() -> None:
         ("ES384", b"", KEYS["ES256"][1]),
     ],
 )
-def test_keys_that_do_not_do_are_named(method: str, private: bytes, public: bytes) -> None:
+def test_unusable_keys_are_named_in_the_error(method: str, private: bytes, public: bytes) -> None:
     with pytest.raises(KeyUnusable):
         signing_keys(method, private, public)
 
 
-def test_a_certificate_does_as_a_public_key(tmp_path: Any) -> None:
+def test_a_certificate_works_as_a_public_key(tmp_path: Any) -> None:
     pair = Authority(tmp_path).issue("signer")
     signing, verifying = (
         SignedTokens(keys, ttl_s=60.0, wall_s=Clock().wall_s)

@@ -1,4 +1,4 @@
-"""Simple tokens: whose they are, how long they live, what ends them."""
+"""Simple tokens: their users, their lifetime, and what invalidates them."""
 
 from __future__ import annotations
 
@@ -37,31 +37,31 @@ def is_known(etcd: SingleAuth, token: str) -> bool:
     return True
 
 
-def test_a_token_has_etcds_form_and_is_its_users(etcd: SingleAuth) -> None:
+def test_a_token_has_etcds_form_and_identifies_its_user(etcd: SingleAuth) -> None:
     token = etcd.log_in("alice", "wonder")
     assert re.fullmatch(r"[A-Za-z]{16}\.\d+", token)
     assert etcd.caller_of(token) == Caller("alice", etcd.book.state.revision)
     assert etcd.log_in("alice", "wonder") != token
 
 
-def test_it_counts_at_the_current_revision(etcd: SingleAuth) -> None:
+def test_a_token_uses_the_current_auth_revision(etcd: SingleAuth) -> None:
     token = etcd.log_in("alice", "wonder")
     etcd.change(add_user("bob", "x"), etcd.root)
     assert etcd.caller_of(token) == Caller("alice", etcd.book.state.revision)
 
 
 @pytest.mark.parametrize("token", ["", ".", "x", "x.5", "abcdefghijklmnop.1", "abc.99999999999999"])
-def test_what_was_never_given_is_refused(etcd: SingleAuth, token: str) -> None:
+def test_a_token_that_was_never_issued_is_refused(etcd: SingleAuth, token: str) -> None:
     assert not is_known(etcd, token)
 
 
-def test_the_store_does_not_hold_it(etcd: SingleAuth) -> None:
+def test_the_database_does_not_contain_the_token_text(etcd: SingleAuth) -> None:
     letters = etcd.log_in("alice", "wonder").partition(".")[0]
     assert letters.encode() not in etcd.replica.session.serialize("main")
     assert letters not in str(etcd.replica.written)
 
 
-def test_a_member_that_lags_catches_up_before_it_judges(etcd: SingleAuth) -> None:
+def test_a_lagging_member_catches_up_before_it_validates_a_token(etcd: SingleAuth) -> None:
     token = etcd.log_in("alice", "wonder")
     letters = token.partition(".")[0]
     barriers = etcd.replica.barriers
@@ -71,7 +71,7 @@ def test_a_member_that_lags_catches_up_before_it_judges(etcd: SingleAuth) -> Non
     assert etcd.replica.barriers == barriers + 1
 
 
-def test_logging_in_wants_the_password_of_a_user_that_has_one(etcd: SingleAuth) -> None:
+def test_login_needs_an_existing_user_and_its_password(etcd: SingleAuth) -> None:
     etcd.change(add_user("machine", options={"no_password": True}), etcd.root)
     for name, password in (("alice", "x"), ("nobody", "wonder"), ("", ""), ("alice", "w" * 80)):
         with pytest.raises(refusals.WrongPassword):
@@ -107,7 +107,7 @@ def test_a_user_whose_password_was_taken_away_cannot_log_in(etcd: SingleAuth) ->
         rpc.AuthDisableRequest(),
     ],
 )
-def test_what_ends_a_users_tokens(etcd: SingleAuth, change: object) -> None:
+def test_changes_that_invalidate_a_users_tokens(etcd: SingleAuth, change: object) -> None:
     alices, roots = etcd.log_in("alice", "wonder"), etcd.log_in("root", "secret")
     assert is_known(etcd, alices)
     etcd.change(change, etcd.root)
@@ -115,14 +115,14 @@ def test_what_ends_a_users_tokens(etcd: SingleAuth, change: object) -> None:
     assert is_known(etcd, roots) is (not isinstance(change, rpc.AuthDisableRequest))
 
 
-def test_a_new_user_of_that_name_does_not_get_them(etcd: SingleAuth) -> None:
+def test_a_recreated_user_does_not_inherit_tokens(etcd: SingleAuth) -> None:
     token = etcd.log_in("alice", "wonder")
     etcd.change(rpc.AuthUserDeleteRequest(name="alice"), etcd.root)
     etcd.change(add_user("alice", "wonder"), etcd.root)
     assert not is_known(etcd, token)
 
 
-def test_a_token_that_ends_while_it_is_looked_up_is_not_remembered(
+def test_a_token_invalidated_during_its_lookup_is_not_cached(
     etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token = etcd.log_in("alice", "wonder")
@@ -135,12 +135,12 @@ def test_a_token_that_ends_while_it_is_looked_up_is_not_remembered(
         return found
 
     monkeypatch.setattr(etcd.replica, "read_gated", overtaken)
-    is_known(etcd, token)  # asked before the change was answered, so it may be either
+    is_known(etcd, token)  # concurrent with the change, so either result is valid
     assert not changes
     assert not is_known(etcd, token)
 
 
-def test_users_that_change_while_a_password_is_looked_at_make_it_start_again(
+def test_login_restarts_if_users_change_during_the_password_check(
     etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     passwords = etcd.auth.passwords
@@ -154,11 +154,11 @@ def test_users_that_change_while_a_password_is_looked_at_make_it_start_again(
         return found
 
     monkeypatch.setattr(passwords, "match", overtaken)
-    with pytest.raises(refusals.WrongPassword):  # it was right, and is not any more
+    with pytest.raises(refusals.WrongPassword):  # the password has changed meanwhile
         etcd.log_in("alice", "wonder")
 
 
-def test_a_token_of_an_overtaken_login_is_not_stored(etcd: SingleAuth) -> None:
+def test_a_token_from_an_outdated_login_is_not_stored(etcd: SingleAuth) -> None:
     before = etcd.alice
     etcd.change(add_user("bob", "x"), etcd.root)
     with pytest.raises(refusals.AuthOldRevision):
@@ -169,7 +169,7 @@ def test_a_token_of_an_overtaken_login_is_not_stored(etcd: SingleAuth) -> None:
     assert tables.tokens(etcd.replica.session) == []
 
 
-def test_an_unused_token_goes_and_a_used_one_stays(etcd: SingleAuth) -> None:
+def test_an_unused_token_expires_and_a_used_one_stays(etcd: SingleAuth) -> None:
     idle, used = etcd.log_in("alice", "wonder"), etcd.log_in("alice", "wonder")
     for _ in range(30):
         assert is_known(etcd, used)
@@ -180,7 +180,7 @@ def test_an_unused_token_goes_and_a_used_one_stays(etcd: SingleAuth) -> None:
     assert len(tables.tokens(etcd.replica.session)) == 1
 
 
-def test_many_tokens_end_in_commands_of_bounded_size(etcd: SingleAuth) -> None:
+def test_many_tokens_expire_in_commands_of_bounded_size(etcd: SingleAuth) -> None:
     with etcd.replica.session:
         for number in range(2500):
             tables.add_token(etcd.replica.session, number.to_bytes(32, "big"), "alice")
@@ -192,7 +192,7 @@ def test_many_tokens_end_in_commands_of_bounded_size(etcd: SingleAuth) -> None:
     assert max(command.size_bytes for command in etcd.replica.written) <= 32_000
 
 
-def test_it_lives_its_time_and_not_much_longer(etcd: SingleAuth) -> None:
+def test_a_token_expires_soon_after_its_ttl(etcd: SingleAuth) -> None:
     token = etcd.log_in("alice", "wonder")
     while tables.tokens(etcd.replica.session):
         look_round(etcd)
@@ -201,7 +201,7 @@ def test_it_lives_its_time_and_not_much_longer(etcd: SingleAuth) -> None:
     assert not is_known(etcd, token)
 
 
-def test_what_cannot_be_reported_is_reported_later(etcd: SingleAuth) -> None:
+def test_a_failed_usage_report_is_retried(etcd: SingleAuth) -> None:
     token = etcd.log_in("alice", "wonder")
     look_round(etcd)  # the leader learns of the token
 
@@ -219,19 +219,19 @@ def test_what_cannot_be_reported_is_reported_later(etcd: SingleAuth) -> None:
     assert is_known(etcd, token)
 
 
-def test_a_new_leader_gives_every_token_its_full_time(etcd: SingleAuth) -> None:
+def test_a_new_leader_gives_every_token_a_full_ttl(etcd: SingleAuth) -> None:
     token = etcd.log_in("alice", "wonder")
     look_round(etcd)
     etcd.now_s = TTL_S
     etcd.replica.lose_leadership()
-    look_round(etcd)  # another one leads: nothing to do
+    look_round(etcd)  # another member leads, so nothing expires
     etcd.now_s = 2 * TTL_S
     etcd.replica.gain_leadership()
     look_round(etcd)
     assert is_known(etcd, token)
 
 
-def test_reports_are_for_the_leader(etcd: SingleAuth) -> None:
+def test_only_the_leader_accepts_usage_reports(etcd: SingleAuth) -> None:
     etcd.replica.lose_leadership()
     with pytest.raises(errors.NotLeader):
         asyncio.run(etcd.replica.call_leader("auth.touch", b"h" * 32, 1.0))

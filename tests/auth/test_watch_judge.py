@@ -1,4 +1,4 @@
-"""Whether a watch may be, from the moment it is asked for until its user's rights end."""
+"""Authorization of a watch, from its creation until its user loses the permission."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ REVOKE = rpc.AuthUserRevokeRoleRequest(name="alice", role="as")
 
 
 class Client:
-    """Watches ``a`` again and again, and reads nothing while ``reads`` is not set."""
+    """Creates watches on ``a`` repeatedly, and reads responses only while ``reads`` is set."""
 
     def __init__(self, etcd: SingleAuth, call: Call) -> None:
         self.hub = WatchHub(
@@ -52,7 +52,7 @@ async def turns() -> None:
 
 
 @pytest.mark.parametrize("enabled", [True, False])
-def test_rights_that_end_while_a_request_waits_for_room_count(enabled: bool) -> None:
+def test_a_permission_revoked_during_backpressure_is_enforced(enabled: bool) -> None:
     etcd = SingleAuth()
     etcd.populate(enable=enabled)
     metadata = {"token": etcd.log_in("alice", "wonder")} if enabled else {}
@@ -61,7 +61,7 @@ def test_rights_that_end_while_a_request_waits_for_room_count(enabled: bool) -> 
         client = Client(etcd, Call(metadata))
         async with asyncio.TaskGroup() as group:
             stream = group.create_task(client.run())
-            await turns()  # the second request was judged, and waits until the client reads
+            await turns()  # the second request was authorized, and waits for the client to read
             await etcd.auth.change(REVOKE if enabled else rpc.AuthEnableRequest(), etcd.root)
             await client.hub.judge_again()
             client.reads.set()
@@ -77,7 +77,7 @@ def test_rights_that_end_while_a_request_waits_for_room_count(enabled: bool) -> 
     ]
 
 
-def test_nothing_written_after_a_right_has_ended_is_watched() -> None:
+def test_no_write_after_a_revocation_is_delivered() -> None:
     etcd = SingleAuth()
     etcd.populate()
     call = Call({"token": etcd.log_in("alice", "wonder")})
@@ -96,7 +96,7 @@ def test_nothing_written_after_a_right_has_ended_is_watched() -> None:
             await turns()
             await put(b"before")
             await etcd.auth.change(REVOKE, etcd.root)
-            await put(b"after")  # and whoever judges has not had his turn
+            await put(b"after")  # before the task that reauthorizes watchers has run
             await client.hub.judge_again()
             await put(b"later")
             for task in tasks:
@@ -108,7 +108,7 @@ def test_nothing_written_after_a_right_has_ended_is_watched() -> None:
     assert [one.canceled for one in answers[-2:]] == [True, True]
 
 
-def test_a_right_that_stays_misses_nothing_while_users_change() -> None:
+def test_a_permitted_watch_misses_nothing_while_users_change() -> None:
     etcd = SingleAuth()
     etcd.populate()
     call = Call({"token": etcd.log_in("alice", "wonder")})

@@ -1,4 +1,4 @@
-"""Inspects the backups that a test has made, and waits for a server to archive its changes."""
+"""Test helpers that inspect backups and wait for a server to archive its changes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """A random history of one cluster, archived by several members without any server.
 
-The model knows the database after each entry and what the cluster's clock showed meanwhile, so it
-can judge the result of any rewind.
+The model knows the database after each entry and the cluster's clock at that time, so it can check
+the result of any rewind.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class History:
             self._upload(member)
         return self
 
-    # --- the verdict --------------------------------------------------------------------------
+    # --- expected results -------------------------------------------------------------------------
     def states_at(self, unix_ms: int) -> set[State]:
         """Return the correct results of a rewind to a time."""
         spans = [*self._spans, Span(self._since_ms, self.now_ms, self.states[-1])]

@@ -1,4 +1,4 @@
-"""A member without a server, whose backup service runs on virtual time against a real directory."""
+"""A fake member whose backup service runs on virtual time against a real directory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The file of a snapshot: what is written is read, and nothing else is taken for it."""
+"""The snapshot file: round trips, and rejection of damaged or foreign files."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def saved(tmp_path: Path) -> Path:
     return tmp_path / "saved.zip"
 
 
-def test_what_is_written_is_read(saved: Path, tmp_path: Path) -> None:
+def test_a_snapshot_round_trips(saved: Path, tmp_path: Path) -> None:
     with Archive(str(saved)) as found:
         found.verify()
         manifest = found.manifest
@@ -69,7 +69,7 @@ def test_what_is_written_is_read(saved: Path, tmp_path: Path) -> None:
     assert not saved.with_name("saved.zip.part").exists()
 
 
-def test_any_tool_opens_it(saved: Path, tmp_path: Path) -> None:
+def test_standard_tools_open_a_snapshot(saved: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(saved) as file:
         assert file.testzip() is None
         file.extractall(tmp_path / "all")
@@ -109,14 +109,14 @@ def refusal(path: Path) -> str:
     return reason
 
 
-def test_a_cut_file_is_refused(saved: Path) -> None:
+def test_a_truncated_file_is_refused(saved: Path) -> None:
     data = saved.read_bytes()
     for length in (0, 10, len(data) // 2, len(data) - 1):
         saved.write_bytes(data[:length])
         assert "cut off" in refusal(saved)
 
 
-def test_a_changed_byte_is_found(saved: Path) -> None:
+def test_a_changed_byte_is_detected(saved: Path) -> None:
     data = bytearray(saved.read_bytes())
     for at in range(100, len(data) // 2, len(data) // 20):
         changed = data.copy()
@@ -125,7 +125,7 @@ def test_a_changed_byte_is_found(saved: Path) -> None:
         refusal(saved)
 
 
-def test_another_database_under_the_name_is_refused(saved: Path, tmp_path: Path) -> None:
+def test_a_substituted_database_is_refused(saved: Path, tmp_path: Path) -> None:
     other = tmp_path / "other.zip"
     with zipfile.ZipFile(saved) as old, zipfile.ZipFile(other, "w") as new:
         for name in old.namelist():
@@ -149,7 +149,7 @@ def test_a_foreign_file_is_refused(tmp_path: Path, manifest: str | None, reason:
     assert reason in refusal(path)
 
 
-def test_what_is_missing_is_named(tmp_path: Path) -> None:
+def test_the_error_names_what_is_missing(tmp_path: Path) -> None:
     assert "No such file" in refusal(tmp_path / "absent.zip")
     assert "Is a directory" in refusal(tmp_path)
 
@@ -162,7 +162,7 @@ def test_a_manifest_must_name_databases_once(saved: Path) -> None:
         Manifest.from_json(json.dumps(fields))
 
 
-def test_only_whole_databases_are_saved(tmp_path: Path) -> None:
+def test_only_complete_databases_are_saved(tmp_path: Path) -> None:
     path, etcd = str(tmp_path / "saved.zip"), keyspace(tmp_path / "etcd")
     with pytest.raises(SnapshotRefused, match="etcd"):
         archive.write(path, ORIGIN, [table(tmp_path / "app", 1)])
@@ -180,7 +180,7 @@ def test_only_whole_databases_are_saved(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("saved*"))
 
 
-def test_an_older_file_stays_until_the_new_one_is_whole(saved: Path) -> None:
+def test_an_older_file_stays_until_the_new_one_is_complete(saved: Path) -> None:
     before = saved.read_bytes()
 
     with pytest.raises(SnapshotRefused):
@@ -190,7 +190,7 @@ def test_an_older_file_stays_until_the_new_one_is_whole(saved: Path) -> None:
 
 
 def etcdctl_file(tmp_path: Path) -> Path:
-    """Write what ``etcdctl snapshot save`` would."""
+    """Write a file as ``etcdctl snapshot save`` would."""
     keyspace(tmp_path / "etcd")
     data = (tmp_path / "etcd").read_bytes()
     path = tmp_path / "snapshot.db"
@@ -198,7 +198,7 @@ def etcdctl_file(tmp_path: Path) -> Path:
     return path
 
 
-def test_the_file_of_etcdctl_is_a_snapshot_too(tmp_path: Path) -> None:
+def test_a_file_saved_by_etcdctl_is_accepted(tmp_path: Path) -> None:
     path = etcdctl_file(tmp_path)
     with Archive(str(path)) as found:
         found.verify()
@@ -219,7 +219,7 @@ def test_a_damaged_file_of_etcdctl_is_refused(tmp_path: Path) -> None:
         assert "can not be used" in refusal(path)
 
 
-def test_another_database_is_no_snapshot(tmp_path: Path) -> None:
+def test_an_arbitrary_database_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     connection = sqlite3.connect(path)
     connection.execute("CREATE TABLE kine(id INTEGER PRIMARY KEY)")
@@ -228,14 +228,14 @@ def test_another_database_is_no_snapshot(tmp_path: Path) -> None:
     assert f"`dqlite-py import kine {path} NEW.zip`" in refusal(path)
 
 
-def test_a_file_of_etcds_is_told_from_a_damaged_one(tmp_path: Path) -> None:
+def test_a_bbolt_file_is_distinguished_from_a_damaged_snapshot(tmp_path: Path) -> None:
     path = tmp_path / "snapshot.db"
     with path.open("w+b") as file:
         BoltWriter(file).finish()
     assert f"dqlite-py import etcd {path} NEW.zip" in refusal(path)
 
 
-def test_the_command_says_what_is_in_a_file(
+def test_snapshot_status_shows_the_contents(
     saved: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["snapshot", "status", str(saved), "-w", "json"]) == 0
@@ -254,13 +254,13 @@ def test_the_command_says_what_is_in_a_file(
     assert (printed.out, printed.err.count("\n")) == ("", 1)
 
 
-def test_a_file_is_known_by_its_name_in_the_folder(
+def test_a_snapshot_is_found_by_its_name_in_the_directory(
     saved: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     status = ["snapshot", "status", "-w", "json"]
     folder = str(saved.parent)
     assert main([*status, saved.name, "--dir", folder]) == 0
-    assert main([*status, saved.name]) == 1  # it is not in the current folder
+    assert main([*status, saved.name]) == 1  # it is not in the current directory
     assert "--dir" in capsys.readouterr().err
     monkeypatch.setenv("DQLITE_PY_SNAPSHOT_DIR", folder)
     assert main([*status, saved.name]) == 0
@@ -272,7 +272,7 @@ def test_a_file_is_known_by_its_name_in_the_folder(
     assert f"/nowhere/{saved.name}" in capsys.readouterr().err
 
 
-def test_two_write_one_file_after_the_other(saved: Path) -> None:
+def test_writers_of_one_file_exclude_each_other(saved: Path) -> None:
     old = saved.read_bytes()
 
     def others() -> Iterator[bytes]:
@@ -287,14 +287,14 @@ def test_two_write_one_file_after_the_other(saved: Path) -> None:
     assert [path.name for path in saved.parent.iterdir() if path.suffix == ".part"] == []
 
 
-def test_what_a_killed_process_has_left_is_used_again(saved: Path) -> None:
+def test_the_temporary_file_of_a_killed_process_is_reused(saved: Path) -> None:
     Path(f"{saved}.part").write_bytes(bytes(1 << 20))
     archive.store_bytes(str(saved), [b"new"])
     assert saved.read_bytes() == b"new"
 
 
 @pytest.mark.parametrize("time_s", ["Infinity", "NaN", "1e300", "1e13"])
-def test_a_time_that_can_not_be_told_is_refused(saved: Path, time_s: str) -> None:
+def test_a_time_that_cannot_be_displayed_is_refused(saved: Path, time_s: str) -> None:
     with Archive(str(saved)) as opened:
         fields = json.loads(opened.manifest.to_json())
     with pytest.raises(ValueError, match=r"none of a snapshot|NaN|year"):

@@ -1,4 +1,4 @@
-"""Any moment between two snapshots can be had back, to the byte."""
+"""Point-in-time recovery reproduces any moment between two snapshots, byte for byte."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FILL = """WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i
 INSERT INTO t SELECT randomblob(1000000) FROM n"""
 
 
-def test_a_moment_comes_back(tmp_path: Path) -> None:
+def test_a_past_moment_is_recovered(tmp_path: Path) -> None:
     place = tmp_path / "kept"
     flags = ("--snapshot-changes=500ms", f"--snapshot-dir={place}", "--snapshot-count=50")
     with Cluster(Dqlite(), 1, options=Options(extra=flags)) as cluster:
@@ -39,7 +39,7 @@ def test_a_moment_comes_back(tmp_path: Path) -> None:
             app.executescript("CREATE TABLE t(n); INSERT INTO t VALUES(1)")
         dqlite_py.connect(f"{url}/gone?create=true").close()
         wait_recoverable(cluster.members[0], place)
-        for number in range(200):  # the log is cut meanwhile
+        for number in range(200):  # the log is trimmed meanwhile
             member.client.put(b"k%d" % (number % 3), b"%d" % number)
         revision = member.client.revision()
         with closing(dqlite_py.connect(f"{url}/later?create=true")) as later:
@@ -48,14 +48,14 @@ def test_a_moment_comes_back(tmp_path: Path) -> None:
             )
             later.executescript("DELETE FROM big; VACUUM")
         wait_recoverable(cluster.members[0], place)
-        member.restart()  # and goes on where it was
+        member.restart()  # archiving resumes where it stopped
         with closing(dqlite_py.connect(f"{url}/app")) as app:
             app.executescript("INSERT INTO t VALUES(2)")
             until = moment_between_writes()
             app.executescript("DROP TABLE t")
             member.client.put(b"k0", b"last")
             wait_recoverable(cluster.members[0], place)
-            # What was recorded gives the very files that the server has.
+            # Replaying the archive gives exactly the server's files.
             snapshot("save", str(tmp_path / "now.zip"), endpoint)
             snapshot("rewind", str(tmp_path / "last.zip"), f"--dir={place}")
             now, last = manifest_of(tmp_path / "now.zip"), manifest_of(tmp_path / "last.zip")
@@ -70,7 +70,7 @@ def test_a_moment_comes_back(tmp_path: Path) -> None:
 
 
 def require_refusals(place: Path, tmp_path: Path) -> None:
-    """Raise AssertionError unless what can not be had is refused with one line."""
+    """Assert that each unrecoverable target is refused with a one-line error."""
     out = tmp_path / "out.zip"
     refused = run_snapshot("rewind", str(out), f"--dir={place}", "--until=2001-01-01")
     assert refused.returncode == 1
@@ -88,7 +88,7 @@ def require_refusals(place: Path, tmp_path: Path) -> None:
     assert not out.exists()
 
 
-def test_others_write_while_a_large_transaction_is_recorded(tmp_path: Path) -> None:
+def test_other_clients_write_while_a_large_transaction_is_archived(tmp_path: Path) -> None:
     place = tmp_path / "kept"
     flags = ("--snapshot-changes=500ms", f"--snapshot-dir={place}")
     with Cluster(Dqlite(), 1, options=Options(extra=flags)) as cluster:

@@ -1,4 +1,4 @@
-"""Changes that rest on the page before them: put onto the files of a snapshot, or refused."""
+"""Replay of page deltas on a snapshot, which must hold the page that each delta is based on."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def delta(old: bytes, new: bytes) -> bytes:
     return entries.encode_frames(APP, 1, 0, b"", encoded, deltas=True)
 
 
-def test_deltas_make_the_page_that_was_meant_or_the_moment_is_refused(tmp_path: Path) -> None:
+def test_a_delta_rebuilds_its_page_or_the_recovery_is_refused(tmp_path: Path) -> None:
     place = tmp_path / "snapshots"
     save(place)
     first = archive.genesis_image(PAGE)

@@ -1,4 +1,4 @@
-"""Real servers: all of them gone and a snapshot left; a table dropped by mistake."""
+"""Disaster recovery on real servers: the loss of all members, and an accidentally dropped table."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def database(cluster: Cluster, name: str, **more: Any) -> Any:
 
 @contextmanager
 def repeated(work: Callable[[int], Any]) -> Iterator[list[Any]]:
-    """Run ``work`` with 0, 1, 2 and so on beside the test; yield what it returns, as it grows."""
+    """Call ``work`` with 0, 1, 2 and so on in a thread; yield the growing list of its results."""
     done: list[Any] = []
     failed: list[BaseException] = []
     stop = threading.Event()
@@ -78,7 +78,7 @@ def repeated(work: Callable[[int], Any]) -> Iterator[list[Any]]:
 
 
 def more_of(*lists: list[Any]) -> None:
-    """Return when each list has grown by a good deal."""
+    """Wait until each list has gained many more items."""
     wanted = [len(one) + AT_LEAST for one in lists]
     eventually(
         lambda: all(len(one) >= least for one, least in zip(lists, wanted, strict=True)),
@@ -89,12 +89,12 @@ def more_of(*lists: list[Any]) -> None:
 
 @dataclass
 class Kept:
-    """What the old cluster held when the snapshot was made."""
+    """The data that the old cluster held when the snapshot was taken."""
 
     token: str
     lease: int
     ledger: list[str]
-    rows: tuple[int, int] = (0, 0)  # least and most
+    rows: tuple[int, int] = (0, 0)  # minimum and maximum
     revision: int = 0
     hashed: Any = None
 
@@ -166,7 +166,7 @@ def require_keys(client: UserClient, kept: Kept) -> None:
     client.log_in("alice", "wonder")
 
 
-def test_all_machines_gone_and_a_snapshot_left(tmp_path: Path) -> None:
+def test_a_cluster_is_restored_after_losing_all_machines(tmp_path: Path) -> None:
     path = str(tmp_path / "last-night.zip")
     with Cluster(Dqlite(), 3, options=CHEAP) as old:
         old.start()
@@ -188,7 +188,7 @@ def test_all_machines_gone_and_a_snapshot_left(tmp_path: Path) -> None:
             assert kept.rows[0] <= len(numbers) <= kept.rows[1]
             app.execute("INSERT INTO t VALUES(-1)")
             app.commit()
-        # The same line starts the server again, whether the snapshot is there or not.
+        # The same command restarts the server, whether or not the snapshot still exists.
         Path(path).unlink()
         new.members[0].restart()
 
@@ -203,7 +203,7 @@ def follower_of(cluster: Cluster, token: str) -> ServerProcess:
     raise AssertionError("all lead")
 
 
-def test_a_table_dropped_by_mistake(tmp_path: Path) -> None:
+def test_an_accidentally_dropped_table_is_restored(tmp_path: Path) -> None:
     path = str(tmp_path / "saved.zip")
     with Cluster(Dqlite(), 1) as cluster:
         cluster.start()
@@ -308,7 +308,7 @@ def test_a_refused_upload_leaves_no_new_database() -> None:
             assert [one.name for one in finish(databases.listed(servers))] == ["used"]
 
 
-def test_watchers_of_the_old_cluster_are_told_to_read_anew(tmp_path: Path) -> None:
+def test_watchers_of_the_old_cluster_get_a_compaction_error(tmp_path: Path) -> None:
     path = str(tmp_path / "saved.zip")
     with Cluster(Dqlite(), 1) as old:
         old.start()
@@ -329,7 +329,7 @@ def test_watchers_of_the_old_cluster_are_told_to_read_anew(tmp_path: Path) -> No
 
 
 @pytest.mark.requires(ETCD)
-def test_a_cluster_begins_with_what_etcdctl_has_saved(tmp_path: Path) -> None:
+def test_a_cluster_starts_from_a_file_saved_by_etcdctl(tmp_path: Path) -> None:
     path, folder = str(tmp_path / "saved.db"), tmp_path / "new"
     with Cluster(Dqlite(), 1) as old:
         old.start()

@@ -175,7 +175,7 @@ def test_damage_is_found_with_and_without_the_key(encrypted: Path, seed: int) ->
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_stream_that_was_accepted_can_be_restored(tmp_path: Path, seed: int) -> None:
-    """``zipfile`` is the reference for the verification of a stream, which has no second look."""
+    """``zipfile`` is the reference for the verification of a stream, which is never read back."""
     generator, path = random.Random(seed), f"{tmp_path}/a.zip.age"
     sources = [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 20, "ü")]
     intact, refusals = b"".join(archive.pieces(ORIGIN, sources)), 0

@@ -95,7 +95,7 @@ def test_a_snapshot_with_an_unreliable_time_does_not_extend_its_timeline(place: 
     assert newest_index(place) == 5000
 
 
-def test_a_link_that_leads_nowhere_is_ignored(place: Path) -> None:
+def test_a_dangling_link_is_ignored(place: Path) -> None:
     (place / "loop").symlink_to("loop")
     assert newest_index(place) == BASE + 2
 

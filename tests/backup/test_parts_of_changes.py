@@ -1,4 +1,4 @@
-"""Changes recorded around a transaction of several entries, and files that are damaged."""
+"""Replay of transactions that span several entries, and of archives with damaged files."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ def part(number: int, total: int, page: int, byte: int) -> bytes:
 
 
 def others() -> bytes:
-    """Return what another database does meanwhile."""
+    """Return an entry of another database, to interleave with the transaction."""
     batch = FrameBatch(PAGE, 1, ((1, archive.genesis_image(PAGE)),))
     return entries.encode_frames(ETCD, 1, 0, b"", frames.encode(batch))
 
 
 def save(place: Path, changes_from: int = 0) -> None:
-    """Put a snapshot of the state at ``BASE`` there, with four pages in the second database."""
+    """Save a snapshot of the state at ``BASE``, with four pages in the second database."""
     place.mkdir()
     sources = []
     for name, number in (("etcd", ETCD), ("app", APP)):
@@ -70,7 +70,7 @@ def record(place: Path, first: int, *data: bytes | None, node: str = "n1") -> Pa
 
 
 def pages(snapshot: Path, folder: Path) -> list[int]:
-    """Return the first byte of each page behind the first of the second database."""
+    """Return the first byte of each page of the second database, except its first page."""
     with Archive(str(snapshot)) as opened:
         app = opened.manifest.databases[1]
         path = folder / f"found-{snapshot.name}"
@@ -81,7 +81,7 @@ def pages(snapshot: Path, folder: Path) -> list[int]:
 
 
 def header() -> bytes:
-    """Return an entry with the first page, which tells how many there are."""
+    """Return an entry with the first page, which holds the page count."""
     page = bytearray(archive.genesis_image(PAGE))
     page[28:32] = (4).to_bytes(4, "big")
     batch = FrameBatch(PAGE, 4, ((1, bytes(page)),))
@@ -100,7 +100,7 @@ def test_other_databases_write_between_the_parts(tmp_path: Path) -> None:
     assert pages(out, tmp_path) == [1, 2, 3]
 
 
-def test_a_snapshot_in_the_middle_of_a_transaction_goes_on_with_it(tmp_path: Path) -> None:
+def test_replay_completes_a_transaction_that_was_open_at_the_snapshot(tmp_path: Path) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place, changes_from=BASE - 3)
     record(place, BASE - 3, *PARTS)
@@ -127,7 +127,7 @@ def test_a_transaction_without_its_beginning_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("end", [b"", entries.encode_void(APP, 1)])
-def test_a_transaction_that_was_given_up_leaves_nothing(tmp_path: Path, end: bytes) -> None:
+def test_an_abandoned_transaction_has_no_effect(tmp_path: Path, end: bytes) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
     record(place, BASE + 1, *PARTS[:2], end, others())
@@ -170,7 +170,7 @@ def test_a_time_in_an_archive_without_commit_times_comes_with_a_warning(
     assert "--revision" in capsys.readouterr().out
 
 
-def test_another_members_record_stands_in_for_a_damaged_one(tmp_path: Path) -> None:
+def test_another_members_segment_replaces_a_damaged_one(tmp_path: Path) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
     damaged = record(place, BASE + 1, *PARTS)
@@ -192,7 +192,7 @@ def test_a_member_deletes_only_its_own_unfinished_segments(tmp_path: Path) -> No
     assert segments_in(tmp_path)[0].last == 2
 
 
-def test_a_bucket_out_of_reach_at_the_start_leaves_no_gap(
+def test_an_unreachable_bucket_at_startup_leaves_no_gap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     record(tmp_path, 1, b"", b"", b"")

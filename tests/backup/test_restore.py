@@ -1,4 +1,4 @@
-"""A cluster begins with a snapshot wholly or not at all, and never in the place of another."""
+"""A restore into a data directory is atomic, and never overwrites another member."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def require_whole(folder: Path) -> None:
     datadir.close()
 
 
-def test_a_directory_becomes_the_first_members(snapshot: str, tmp_path: Path) -> None:
+def test_a_restore_creates_the_first_members_directory(snapshot: str, tmp_path: Path) -> None:
     target = tmp_path / "data"
     restore(snapshot, str(target), OsDisk(), beginning())
     require_whole(target)
@@ -101,7 +101,7 @@ def test_a_damaged_snapshot_leaves_nothing(snapshot: str, tmp_path: Path) -> Non
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_one_restores_at_a_time(snapshot: str, tmp_path: Path) -> None:
+def test_concurrent_restores_exclude_each_other(snapshot: str, tmp_path: Path) -> None:
     target = str(tmp_path / "data")
     other = DataDir.open(OsDisk(), target + UNFINISHED_SUFFIX)
     with pytest.raises(DataDirInUse):
@@ -111,7 +111,7 @@ def test_one_restores_at_a_time(snapshot: str, tmp_path: Path) -> None:
 
 
 class Mortal(OsDisk):
-    """Ends the process before the operation of this number that changes names or files."""
+    """A disk that kills the process before its n-th operation that changes a name or a file."""
 
     def __init__(self, left: int) -> None:
         self._left = left
@@ -155,7 +155,7 @@ def ended(work: Any) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-def test_a_server_killed_while_it_restores_is_a_whole_member_or_none(
+def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(
     snapshot: str, tmp_path: Path
 ) -> None:
     whole = 0
@@ -171,7 +171,7 @@ def test_a_server_killed_while_it_restores_is_a_whole_member_or_none(
 
         code = ended(begin)
         assert code in (0, KILLED)
-        datadir = DataDir.open(OsDisk(), str(folder))  # refuses what is half done
+        datadir = DataDir.open(OsDisk(), str(folder))  # refuses a half-finished directory
         settle(datadir, OsDisk())
         assert not (folder / RESTORE_DIRECTORY).exists()
         is_member = datadir.identity is not None
@@ -203,7 +203,7 @@ def etcd_of(folder: Path) -> Any:
     return archive.reading(str(folder / "db" / "1" / "etcd.sqlite"))
 
 
-def test_what_was_true_of_the_old_cluster_alone_is_gone(tmp_path: Path) -> None:
+def test_a_restore_removes_state_specific_to_the_old_cluster(tmp_path: Path) -> None:
     source = keyspace(tmp_path / "etcd")
     connection = apsw.Connection(source.path)
     tables.create(connection)
@@ -221,7 +221,7 @@ def test_what_was_true_of_the_old_cluster_alone_is_gone(tmp_path: Path) -> None:
         assert store.get_meta(session, store.DOWNGRADE_TARGET, 0) == 0
 
 
-def test_revisions_jump_and_the_old_ones_are_compacted(snapshot: str, tmp_path: Path) -> None:
+def test_a_revision_bump_compacts_the_old_revisions(snapshot: str, tmp_path: Path) -> None:
     revisions = Revisions(bump=1000, mark_compacted=True)
     restore(snapshot, str(tmp_path / "data"), OsDisk(), beginning(), revisions)
     with etcd_of(tmp_path / "data") as session:
@@ -232,7 +232,7 @@ def test_revisions_jump_and_the_old_ones_are_compacted(snapshot: str, tmp_path: 
 @pytest.mark.parametrize(
     ("bump", "mark"), [(1, False), (0, True), (-1, True), (BUMP_MAX + 1, True)]
 )
-def test_a_jump_that_would_mislead_is_refused(bump: int, mark: bool) -> None:
+def test_an_invalid_revision_bump_is_refused(bump: int, mark: bool) -> None:
     with pytest.raises(SnapshotRefused, match="--bump-revision"):
         Revisions(bump, mark)
 

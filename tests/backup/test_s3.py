@@ -275,7 +275,7 @@ def test_a_bucket_under_faults_matches_the_model(
 
 
 @pytest.mark.long
-def test_a_cluster_goes_into_a_bucket_and_comes_back(proxy: Proxy, place: str) -> None:
+def test_a_cluster_is_backed_up_to_a_bucket_and_restored(proxy: Proxy, place: str) -> None:
     def snapshot(*arguments: str) -> Any:
         command = [sys.executable, "-m", "dqlite_py", "snapshot", *arguments]
         done = run(command, 120.0, env=dict(os.environ))

@@ -1,4 +1,4 @@
-"""Snapshots that a server saves by itself: when, how many stay, and what is told of them."""
+"""Scheduled snapshots: their timing, their retention, and their health reports."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ YEARS_S = 1e8
 
 
 def play(place: Path, member: PosedMember, minutes: int) -> DestinationHealth:
-    """Run a schedule of every minute that keeps two snapshots, until it was due so many times."""
+    """Run a once-a-minute schedule that retains two snapshots, for the given number of minutes."""
     return member.run_backups(SnapshotConfig("* * * * *", 2, folder=str(place)), 60 * minutes + 30)
 
 
@@ -45,7 +45,7 @@ def names(place: Path) -> set[str]:
     return {path.name for path in place.iterdir()}
 
 
-def test_the_newest_stay(tmp_path: Path) -> None:
+def test_retention_keeps_the_newest_snapshots(tmp_path: Path) -> None:
     for series in ("scheduled-n2", "on-demand-n1"):  # n2 is not a member
         save_earlier(tmp_path, series, 5)
     for name in ("scheduled-n1-x.zip", "notes"):
@@ -60,7 +60,7 @@ def test_the_newest_stay(tmp_path: Path) -> None:
     assert (health.snapshot_failures, health.snapshot_took_s) == (0, pytest.approx(0.5))
 
 
-def test_a_failure_is_counted_and_tried_again(tmp_path: Path) -> None:
+def test_a_failure_is_counted_and_retried(tmp_path: Path) -> None:
     member = PosedMember(TooManyRequests(), SnapshotRefused(reason="full"))
     health = play(tmp_path, member, 1)
     assert (health.snapshot_failures, health.snapshot_error) == (2, "")
@@ -68,19 +68,19 @@ def test_a_failure_is_counted_and_tried_again(tmp_path: Path) -> None:
     assert names(tmp_path) == set(member.saved)
 
 
-def test_a_disk_that_fails_ends_it(tmp_path: Path) -> None:
+def test_a_disk_failure_stops_the_scheduler(tmp_path: Path) -> None:
     with pytest.RaisesGroup(DiskFailed):
         play(tmp_path, PosedMember(DiskFailed(path="p", detail="d")), 1)
 
 
-def test_an_earlier_process_is_remembered(tmp_path: Path) -> None:
+def test_snapshots_of_an_earlier_process_are_reported(tmp_path: Path) -> None:
     earlier = save_earlier(tmp_path, "scheduled-n1", NOON_S)
     health = play(tmp_path, PosedMember(), 0)
     assert (health.snapshot_unix_s, health.snapshot_took_s) == (NOON_S, 0)
     assert health.snapshot_size_bytes == earlier.stat().st_size
 
 
-def test_a_scheduled_time_that_passed_during_a_stop_is_made_up_for(tmp_path: Path) -> None:
+def test_a_scheduled_time_missed_during_a_stop_is_caught_up(tmp_path: Path) -> None:
     save_earlier(tmp_path, "scheduled-n1", NOON_S - 3600)
     member = PosedMember()
     play(tmp_path, member, 0)
@@ -96,7 +96,7 @@ def test_a_scheduled_time_that_passed_during_a_stop_is_made_up_for(tmp_path: Pat
         ("* * * * *", datetime(2026, 6, 1, 12, 1)),
     ],
 )
-def test_times_are_crons(schedule: str, due: datetime) -> None:
+def test_due_times_follow_cron(schedule: str, due: datetime) -> None:
     assert next_time_s(schedule, NOON_S) == due.timestamp()
 
 
@@ -112,13 +112,13 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("berlin")
 @pytest.mark.parametrize("schedule", ["*/15 * * * *", "30 2 * * *", "30 * * * *"])
-def test_an_hour_that_comes_twice_brings_no_time_that_is_over(schedule: str) -> None:
+def test_a_repeated_hour_yields_no_due_time_in_the_past(schedule: str) -> None:
     for minute in range(60):
         now_s = datetime(2026, 10, 25, 2, minute, 5, fold=1).timestamp()
         assert now_s < next_time_s(schedule, now_s) <= now_s + 25 * 3600
 
 
-def test_a_clock_that_was_years_ahead_keeps_no_snapshot_from_being_saved(tmp_path: Path) -> None:
+def test_a_clock_that_was_years_ahead_does_not_block_snapshots(tmp_path: Path) -> None:
     for ahead_s in (1, 2):
         save_earlier(tmp_path, "scheduled-n1", NOON_S + YEARS_S + ahead_s)
     member = PosedMember()
@@ -139,7 +139,7 @@ def test_a_failure_of_retention_is_reported_and_saves_no_more_snapshots(tmp_path
     assert before < names(tmp_path)
 
 
-def test_a_folder_that_can_not_be_read_at_the_start_ends_nothing(
+def test_an_unreadable_directory_at_startup_is_not_fatal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fail_first_listings(monkeypatch, 1)
@@ -160,14 +160,14 @@ def test_another_members_file_is_left_alone(tmp_path: Path) -> None:
     ("word", "fields"),
     [("@daily", "0 0 * * *"), ("@hourly", "0 * * * *"), ("@weekly", "0 0 * * 0")],
 )
-def test_crons_words_are_schedules(word: str, fields: str) -> None:
+def test_cron_nicknames_are_accepted(word: str, fields: str) -> None:
     assert load({"snapshot-schedule": word}, {}, {}).snapshots.schedule == fields
 
 
 @pytest.mark.parametrize(
     "wrong", ["@reboot", "daily", "* * * *", "61 * * * *", "0 0 30 2 *", "* * * * * *"]
 )
-def test_what_is_no_schedule_is_refused(wrong: str) -> None:
+def test_an_invalid_schedule_is_refused(wrong: str) -> None:
     with pytest.raises(InvalidSetting, match="cron"):
         load({"snapshot-schedule": wrong}, {}, {})
 
@@ -187,7 +187,9 @@ def test_snapshots_are_counted_for_each_purpose_and_member(tmp_path: Path) -> No
 
 
 @pytest.mark.process
-def test_a_server_saves_by_itself_and_keeps_the_backup_of_a_lost_cluster(tmp_path: Path) -> None:
+def test_a_server_saves_automatically_and_keeps_the_backup_of_a_lost_cluster(
+    tmp_path: Path,
+) -> None:
     lost = save_earlier(tmp_path, "scheduled-n1", time.time() - 3600)
     with Cluster(Dqlite(), 1, options=Options(extra=(f"--snapshot-dir={tmp_path}",))) as cluster:
         (member,) = cluster.start().members

@@ -1,4 +1,4 @@
-"""What a killed process has left goes with the next one, and what others use stays."""
+"""Temporary directories of killed processes are removed, and those in use are kept."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ with scratch.folder(sys.argv[1]) as path:
 """
 
 
-def test_the_next_one_removes_what_a_killed_process_has_left(tmp_path: Path) -> None:
+def test_a_new_directory_removes_those_of_killed_processes(tmp_path: Path) -> None:
     command = [sys.executable, "-c", HOLDS, str(tmp_path)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         assert other.stdout is not None
@@ -37,7 +37,7 @@ def test_the_next_one_removes_what_a_killed_process_has_left(tmp_path: Path) -> 
     assert not list(tmp_path.iterdir())
 
 
-def test_whoever_begins_meanwhile_does_not_remove_it_too(
+def test_a_concurrent_cleanup_skips_a_directory_that_is_being_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remove = shutil.rmtree

@@ -1,4 +1,4 @@
-"""Directories as backup destinations: local disks, network shares, and what is no directory."""
+"""Directories as backup destinations: local disks, network shares, and invalid locations."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ OWN = (
     "downgrade-window",
 )
 
-# Of flags that are honoured: where this server's default differs from etcd's, and why.
+# The supported flags whose default differs from etcd's, each with the reason.
 OTHER_DEFAULTS = {
     "data-dir": "etcd's is NAME.etcd; this is no etcd's data",
     "listen-metrics-urls": "etcd's is none; here metrics have a port of their own from the start",
@@ -178,7 +178,7 @@ def _unhonoured(flag: Unserved) -> str:
 
 
 def main() -> int:
-    """Write the page, or with --check tell whether it is as it would be written."""
+    """Write the page or, with --check, verify that it is current."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true")
     if parser.parse_args().check:

@@ -43,7 +43,7 @@ def test_wrong_usage_is_exit_code_2(arguments: list[str], capsys) -> None:
     assert capsys.readouterr().err
 
 
-def test_what_systemd_does_with_a_service_is_named(capsys) -> None:
+def test_service_points_to_systemctl_for_its_commands(capsys) -> None:
     assert main(["service", "uninstall"]) == 2
     assert "`dqlite-py-uninstall.sh`" in capsys.readouterr().err
     assert main(["service", "restart"]) == 2
@@ -58,7 +58,7 @@ def test_a_service_takes_flags_in_every_form(monkeypatch: pytest.MonkeyPatch) ->
     assert given[2:] == words
 
 
-def test_a_file_where_a_folder_of_snapshots_is_meant(tmp_path: Path, capsys) -> None:
+def test_a_file_given_as_the_snapshot_directory_is_refused(tmp_path: Path, capsys) -> None:
     file = tmp_path / "last-night.zip"
     file.touch()
     for arguments, remedy in (
@@ -72,7 +72,7 @@ def test_a_file_where_a_folder_of_snapshots_is_meant(tmp_path: Path, capsys) -> 
         assert remedy in told
 
 
-def test_a_name_is_not_blamed_while_no_member_can_be_asked(capsys) -> None:
+def test_a_member_name_is_not_blamed_while_no_server_responds(capsys) -> None:
     assert main(["member", "remove", "n3", "--endpoints", "127.0.0.1:1"]) == 2
     told = capsys.readouterr().err
     assert "'n3'" in told
@@ -102,12 +102,12 @@ def test_a_name_is_not_blamed_while_no_member_can_be_asked(capsys) -> None:
         ("service install --dry-run --snapshot-schedul @daily", "--snapshot-schedule?"),
     ],
 )
-def test_a_word_that_is_not_known_gets_the_nearest(arguments: str, meant: str, capsys) -> None:
+def test_an_unknown_word_gets_the_closest_suggestion(arguments: str, meant: str, capsys) -> None:
     assert main(arguments.split()) == 2
     assert capsys.readouterr().err.rstrip().endswith(f"Did you mean {meant}")
 
 
-def test_a_word_with_nothing_near_gets_no_guess_by_its_looks(capsys) -> None:
+def test_a_word_without_a_close_match_gets_no_suggestion(capsys) -> None:
     assert main(["stop"]) == 2
     assert capsys.readouterr().err.rstrip().endswith("No such command 'stop'.")
 
@@ -124,7 +124,7 @@ def test_an_option_is_not_the_value_of_another(arguments: str, capsys) -> None:
     assert following in message
 
 
-def test_options_before_the_command_are_told_their_place(capsys) -> None:
+def test_options_before_the_command_get_a_hint(capsys) -> None:
     assert main(["--endpoints", "10.0.0.1:2379", "status"]) == 2
     assert "dqlite-py status --endpoints" in capsys.readouterr().err
 
@@ -151,7 +151,7 @@ def test_a_refusal_is_one_line_and_exit_code_1(tmp_path, capsys) -> None:
     assert len(capsys.readouterr().err.splitlines()) == 1
 
 
-def test_a_damaged_file_is_named_in_one_line_that_says_what_to_do(monkeypatch, capsys) -> None:
+def test_a_damaged_file_is_named_in_one_line_with_advice(monkeypatch, capsys) -> None:
     def start(*_: object, **__: object) -> None:
         raise DamagedTail(path="/data/raft/1.seg", detail="the last batch is damaged")
 
@@ -164,9 +164,7 @@ def test_a_damaged_file_is_named_in_one_line_that_says_what_to_do(monkeypatch, c
     assert "--server" in line
 
 
-def test_what_has_no_standard_error_to_go_to_is_not_printed_as_an_answer(
-    monkeypatch, capsys
-) -> None:
+def test_errors_do_not_go_to_stdout_if_stderr_is_closed(monkeypatch, capsys) -> None:
     def start(**_: object) -> None:
         raise KeyboardInterrupt
 
@@ -191,9 +189,7 @@ def test_the_token_of_a_data_directory_is_printed(tmp_path, capsys) -> None:
     assert str(path) in capsys.readouterr().err
 
 
-def test_a_directory_without_a_server_is_answered_with_those_beside_it(
-    tmp_path, monkeypatch, capsys
-) -> None:
+def test_token_suggests_nearby_data_directories(tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["token"]) == 1
     (line,) = capsys.readouterr().err.splitlines()
@@ -235,7 +231,7 @@ def test_endpoints_are_reduced_to_host_and_port() -> None:
     assert parse_member_id("8e9e05c52164694d") == 0x8E9E05C52164694D
 
 
-def test_the_reason_is_found_inside_groups_but_defects_keep_their_traceback() -> None:
+def test_the_stop_reason_is_found_inside_groups_but_bugs_keep_their_traceback() -> None:
     refused = StartRefused(reason="x")
     assert why_stopped(ExceptionGroup("", [ValueError(), refused])) is refused
     assert isinstance(why_stopped(CorruptFile(path="p", detail="d")), CorruptFile)

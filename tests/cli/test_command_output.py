@@ -1,4 +1,4 @@
-"""Commands whose output goes nowhere, and which are interrupted: a line at most, no traceback."""
+"""Commands with unwritable output or an interrupt print at most one line, and no traceback."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.kit.processes import REPOSITORY, eventually
 COMMAND = [sys.executable, "-m", "dqlite_py"]
 
 
-def test_a_full_disk_behind_the_output_is_one_line() -> None:
+def test_a_full_disk_for_the_output_gives_one_line() -> None:
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
             [*COMMAND, "token", "--generate"], stdout=full, stderr=subprocess.PIPE, check=False
@@ -24,7 +24,7 @@ def test_a_full_disk_behind_the_output_is_one_line() -> None:
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["token", "--generate"], ["server", "--help"]])
-def test_a_closed_pipe_behind_the_output_is_not_spoken_of(arguments: list[str]) -> None:
+def test_a_closed_output_pipe_is_silent(arguments: list[str]) -> None:
     with subprocess.Popen(
         [*COMMAND, *arguments], stdout=subprocess.PIPE, stderr=subprocess.PIPE, cwd=REPOSITORY
     ) as process:
@@ -34,7 +34,7 @@ def test_a_closed_pipe_behind_the_output_is_not_spoken_of(arguments: list[str]) 
         assert process.stderr.read() == b""
 
 
-def test_an_interrupted_command_says_nothing() -> None:
+def test_an_interrupted_command_prints_no_traceback() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         silent.settimeout(20)
         endpoint = f"127.0.0.1:{silent.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""The client commands against a cluster; KIT_PRODUCT=etcd proves the tests themselves."""
+"""The client commands against a cluster. KIT_PRODUCT=etcd validates the tests themselves."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def rows(capsys: Any, *arguments: str, expected_code: int = 0) -> list[dict[str,
     return printed
 
 
-def test_status_has_one_row_a_server_and_one_leader(cluster: Cluster, capsys) -> None:
+def test_status_has_one_row_per_server_and_one_leader(cluster: Cluster, capsys) -> None:
     endpoints = ",".join(cluster.endpoints)
     found = rows(capsys, "status", "--endpoints", endpoints)
     assert [row["endpoint"] for row in found] == cluster.endpoints
@@ -40,20 +40,20 @@ def test_status_has_one_row_a_server_and_one_leader(cluster: Cluster, capsys) ->
     assert len({row["leader_id"] for row in found}) == 1
 
 
-def test_status_goes_on_past_a_server_that_does_not_answer(cluster: Cluster, capsys) -> None:
+def test_status_continues_past_an_unreachable_server(cluster: Cluster, capsys) -> None:
     endpoints = f"127.0.0.1:1,{cluster.endpoints[0]}"
     found = rows(capsys, "status", "--endpoints", endpoints, expected_code=1)
     assert [row["endpoint"] for row in found] == cluster.endpoints[:1]
 
 
-def test_status_tells_servers_of_different_clusters_apart(cluster: Cluster, capsys) -> None:
+def test_status_distinguishes_servers_of_different_clusters(cluster: Cluster, capsys) -> None:
     with Cluster(under_test(), size=1) as other:
         endpoints = ",".join((cluster.endpoints[0], *other.start().endpoints))
         assert main(["status", "--endpoints", endpoints]) == 1
     assert "different clusters" in capsys.readouterr().err
 
 
-def test_one_endpoint_tells_of_every_member(cluster: Cluster, capsys, monkeypatch) -> None:
+def test_one_endpoint_lists_every_member(cluster: Cluster, capsys, monkeypatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     assert main(["status", "--endpoints", cluster.endpoints[0]]) == 0
     heading, *lines = capsys.readouterr().out.splitlines()
@@ -64,14 +64,14 @@ def test_one_endpoint_tells_of_every_member(cluster: Cluster, capsys, monkeypatc
     assert max(map(len, [heading, *lines])) <= 80
 
 
-def test_status_asks_every_member_if_told_to(cluster: Cluster, capsys) -> None:
+def test_status_with_cluster_queries_every_member(cluster: Cluster, capsys) -> None:
     found = rows(capsys, "status", "--cluster", "--endpoints", cluster.endpoints[0])
     assert sorted(row["endpoint"] for row in found) == sorted(cluster.endpoints)
     assert sorted(row["name"] for row in found) == ["n1", "n2", "n3"]
 
 
 @pytest.mark.dqlite_only
-def test_status_tells_the_version_of_the_product_beside_etcds(cluster: Cluster, capsys) -> None:
+def test_status_shows_the_product_version_and_the_etcd_version(cluster: Cluster, capsys) -> None:
     found = rows(capsys, "status", "--cluster", "--endpoints", cluster.endpoints[0])
     assert {(row["version"], row["dqlite_py_version"]) for row in found} == {
         (SERVER_VERSION, PRODUCT_VERSION)
@@ -98,7 +98,7 @@ def test_an_alarm_is_shown_until_it_is_disarmed(cluster: Cluster, capsys) -> Non
 
 
 @pytest.mark.dqlite_only
-def test_the_ports_for_metrics_and_for_members_are_told_apart(cluster: Cluster, capsys) -> None:
+def test_the_metrics_port_and_the_peer_port_are_diagnosed(cluster: Cluster, capsys) -> None:
     address = cluster.members[0].address
     for port, words in (
         (address.metrics_port, "it is a port for metrics"),
@@ -124,7 +124,7 @@ def test_member_list_prints_a_table(cluster: Cluster, capsys) -> None:
 
 
 def test_a_member_is_added_moved_and_removed(cluster: Cluster, capsys) -> None:
-    # As where a dead machine is to be removed.
+    # As when a dead machine is removed.
     dead = f"127.0.0.1:{next(free_ports())}"
     endpoint, url = f"--endpoints={dead},{cluster.endpoints[0]}", "http://127.0.0.1:9"
     add = ["member", "add", "n 4", "--learner", "--peer-urls", url, endpoint]
@@ -186,7 +186,7 @@ def test_a_name_that_is_taken_is_not_added(cluster: Cluster, capsys) -> None:
 
 
 @pytest.mark.parametrize("stranger", ["abc", "nobody"])
-def test_a_stranger_is_not_removed_and_the_members_are_named(
+def test_removing_an_unknown_member_lists_the_known_ones(
     cluster: Cluster, stranger: str, capsys
 ) -> None:
     assert main(["member", "remove", stranger, "--endpoints", cluster.endpoints[0]]) == 1
@@ -200,7 +200,7 @@ def test_a_voter_is_not_promoted(cluster: Cluster, capsys) -> None:
     assert "voter" in capsys.readouterr().err
 
 
-def test_leadership_moves_to_whom_it_is_given(cluster: Cluster, capsys) -> None:
+def test_leadership_moves_to_the_named_member(cluster: Cluster, capsys) -> None:
     before = cluster.wait_leader()
     (moved,) = rows(capsys, "leader", "move", "--endpoints", cluster.endpoints[0])
     after = eventually(lambda: cluster.leader(), "a leader")
@@ -209,7 +209,7 @@ def test_leadership_moves_to_whom_it_is_given(cluster: Cluster, capsys) -> None:
     assert moved["to"] == f"{after.client.status().header.member_id:x}"
 
 
-def test_a_dead_member_and_a_lost_quorum_are_told(capsys) -> None:
+def test_a_dead_member_and_a_lost_quorum_are_reported(capsys) -> None:
     with Cluster(under_test()) as cluster:
         cluster.start()
         follower = next(one for one in cluster.members if one is not cluster.wait_leader())
@@ -227,7 +227,7 @@ def test_a_dead_member_and_a_lost_quorum_are_told(capsys) -> None:
 
 
 @pytest.mark.dqlite_only
-def test_one_endpoint_knows_of_a_dead_member_and_is_well_itself(capsys) -> None:
+def test_a_healthy_endpoint_reports_a_dead_member_without_failing(capsys) -> None:
     with Cluster(under_test()) as cluster:
         first, *_, last = cluster.start().members
         last.kill()
@@ -235,7 +235,7 @@ def test_one_endpoint_knows_of_a_dead_member_and_is_well_itself(capsys) -> None:
         assert f"{last.name} (http://127.0.0.1:" in capsys.readouterr().err
 
 
-def test_who_has_to_say_who_asks_is_told_how(capsys) -> None:
+def test_a_command_without_credentials_gets_a_hint(capsys) -> None:
     with Cluster(under_test(), 1) as cluster:
         client = cluster.start().members[0].client
         for name in ("root", "reader"):

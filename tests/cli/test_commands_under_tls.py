@@ -1,4 +1,4 @@
-"""The command line's own connections: etcdctl's flags, and refusals in one line."""
+"""TLS connections of the command line: etcdctl's flags, and one-line errors."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def client(ca: Authority) -> Pair:
 
 @pytest.fixture
 def endpoint(ca: Authority) -> Iterator[str]:
-    """A server that asks for certificates and knows one call."""
+    """A server that requires client certificates and implements one method."""
     server_pair = ca.issue("server", ["localhost"])
     status = grpc.unary_unary_rpc_method_handler(
         lambda _request, _context: rpc_pb2.StatusResponse(version="9.9.9"),
@@ -65,7 +65,7 @@ def shown(pair: Pair) -> list[str]:
 
 
 @pytest.mark.parametrize("scheme", ["https://", ""])
-def test_a_command_proves_itself_and_verifies_the_server(
+def test_a_command_presents_its_certificate_and_verifies_the_server(
     ca: Authority, client: Pair, endpoint: str, scheme: str, capsys
 ) -> None:
     flags = [f"--endpoints={scheme}{endpoint}", f"--cacert={ca.path}", *shown(client)]
@@ -75,7 +75,9 @@ def test_a_command_proves_itself_and_verifies_the_server(
     assert rows[0]["endpoint"] == endpoint
 
 
-def test_files_from_any_editor_do(ca: Authority, client: Pair, endpoint: str, capsys) -> None:
+def test_pem_files_from_any_editor_are_accepted(
+    ca: Authority, client: Pair, endpoint: str, capsys
+) -> None:
     text = ca.path.read_text()
     ca.path.write_bytes("\ufeffSubject: O = Müller\r\n".encode() + text.encode())
     for path in (client.certificate, client.key):
@@ -84,7 +86,7 @@ def test_files_from_any_editor_do(ca: Authority, client: Pair, endpoint: str, ca
     assert status(capsys, *flags)[0] == 0
 
 
-def test_variables_do_as_well(
+def test_tls_options_can_come_from_variables(
     ca: Authority, client: Pair, endpoint: str, capsys, monkeypatch
 ) -> None:
     monkeypatch.setenv("DQLITE_PY_ENDPOINTS", f"https://{endpoint}")
@@ -103,7 +105,7 @@ def test_verification_can_be_skipped(client: Pair, endpoint: str, host: str, cap
     assert rows[0]["version"] == "9.9.9"
 
 
-def test_a_server_of_a_stranger_or_another_host_is_not_believed(
+def test_a_certificate_of_another_ca_or_host_is_rejected(
     ca: Authority, client: Pair, endpoint: str, tmp_path: Path, capsys
 ) -> None:
     stranger = Authority(tmp_path / "other", "other")
@@ -119,16 +121,14 @@ def test_a_server_of_a_stranger_or_another_host_is_not_believed(
         assert "certificate" in error.lower() or "Hostname Verification" in error
 
 
-def test_a_command_without_tls_is_told_what_to_add(endpoint: str, capsys) -> None:
+def test_a_command_without_tls_gets_a_hint(endpoint: str, capsys) -> None:
     code, _, error = status(capsys, f"--endpoints=http://{endpoint}")
     assert code == 1
     assert error.count("\n") == 1
     assert "needs https://" in error
 
 
-def test_a_command_without_a_certificate_is_told_what_to_add(
-    ca: Authority, endpoint: str, capsys
-) -> None:
+def test_a_command_without_a_certificate_gets_a_hint(ca: Authority, endpoint: str, capsys) -> None:
     code, _, error = status(capsys, f"--endpoints=https://{endpoint}", f"--cacert={ca.path}")
     assert code == 1
     assert "--cert" in error
@@ -142,18 +142,18 @@ def test_a_command_without_a_certificate_is_told_what_to_add(
         (["--endpoints=ftp://a:1"], "is not http"),
     ],
 )
-def test_wrong_usage_is_2(flags: list[str], line: str, capsys) -> None:
+def test_wrong_tls_usage_is_exit_code_2(flags: list[str], line: str, capsys) -> None:
     assert main(["status", *flags]) == 2
     assert line in capsys.readouterr().err
 
 
-def test_a_file_that_does_not_do_is_named(ca: Authority, endpoint: str, capsys) -> None:
+def test_an_unusable_file_is_named(ca: Authority, endpoint: str, capsys) -> None:
     code, _, error = status(capsys, f"--endpoints=https://{endpoint}", f"--cacert={ca.path}.absent")
     assert code == 1
     assert "ca.crt.absent: No such file" in error
 
 
-def test_schemes_decide_and_flags_where_there_is_none() -> None:
+def test_the_scheme_selects_tls_or_else_the_flags_do() -> None:
     tls = ClientTls(cacert="ca")
     assert parse_endpoints("a:1,http://b:2,https://c:3", tls) == [
         Target("a:1", tls),

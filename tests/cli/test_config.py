@@ -33,7 +33,7 @@ def test_data_directory_is_named_after_the_member(tmp_path) -> None:
     assert from_flags(name="a", data_dir=str(tmp_path)).member.data_dir == str(tmp_path)
 
 
-def test_a_flag_beats_a_variable_beats_the_default() -> None:
+def test_a_flag_overrides_a_variable_which_overrides_the_default() -> None:
     environ = {
         "DQLITE_PY_NAME": "variable",
         "DQLITE_PY_SNAPSHOT_COUNT": "8",
@@ -47,7 +47,7 @@ def test_a_flag_beats_a_variable_beats_the_default() -> None:
     assert config.raft.election_timeout_ms == 1000
 
 
-def test_a_file_stands_alone_and_says_what_it_overrules() -> None:
+def test_a_file_replaces_other_sources_and_warns_of_them() -> None:
     environ = {"DQLITE_PY_SNAPSHOT_COUNT": "8", "ETCD_HEARTBEAT_INTERVAL": "50", "PATH": "/"}
     config = load({"data-dir": "flag", "name": None}, environ, {"name": "file"})
     assert config.member.name == "file"
@@ -69,16 +69,16 @@ def test_a_file_stands_alone_and_says_what_it_overrules() -> None:
         ({"witness": "true", "listen-client-urls": "http://h:1"}, ["--listen-client-urls"]),
     ],
 )
-def test_what_only_a_witness_or_only_a_server_has_is_told(flags, unfit) -> None:
+def test_settings_for_the_other_role_get_a_notice(flags, unfit) -> None:
     assert [notice.setting for notice in load(flags, {}, {}).notices] == unfit
 
 
-def test_a_witness_is_told_where_all_others_have_moved() -> None:
+def test_a_witness_accepts_new_addresses_of_the_other_members() -> None:
     everyone = "n1=http://h1:1,n2=http://h2:1,n3=http://h3:1"
     config = load({"witness": "true", "name": "n3", "initial-cluster": everyone}, {}, {})
     assert dict(config.join.initial_cluster)["n1"] == ("http://h1:1",)
     with pytest.raises(StartRefused, match="a witness joins two servers"):
-        start_mode(False, config.join)  # nor does it found a cluster with them
+        start_mode(False, config.join)  # it does not bootstrap a cluster with them either
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_wildcard_addresses_must_be_advertised_by_name() -> None:
     assert config.member.advertise_peer_urls == ("http://h:2380",)
 
 
-def test_one_line_that_lists_the_servers_starts_each_of_them() -> None:
+def test_one_command_line_with_initial_cluster_starts_every_server() -> None:
     three = "n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://[fd00::3]:2380"
     line = {"initial_cluster": three, "listen_client_urls": "http://0.0.0.0:2379"}
     second = from_flags(name="n2", **line).member
@@ -122,7 +122,7 @@ def test_one_line_that_lists_the_servers_starts_each_of_them() -> None:
     assert third.advertise_client_urls == ("http://[fd00::3]:2379",)
 
 
-def test_what_etcdctl_prints_for_an_added_member_has_it_listen_where_it_is_listed() -> None:
+def test_the_settings_that_etcdctl_prints_make_a_member_listen_on_its_peer_url() -> None:
     added = from_flags(
         name="n4",
         initial_cluster="n1=http://10.0.0.1:2380,n4=http://10.0.0.4:2380",
@@ -133,7 +133,7 @@ def test_what_etcdctl_prints_for_an_added_member_has_it_listen_where_it_is_liste
 
 
 @pytest.mark.parametrize("listened", [{}, {"listen_peer_urls": "http://0.0.0.0:2380"}])
-def test_who_joins_another_machine_is_reached_where_it_comes_from(
+def test_a_remote_joiner_advertises_its_source_address(
     listened: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dqlite_py.config.loading.address_towards", lambda _urls: "10.0.0.4")
@@ -148,7 +148,7 @@ def test_who_joins_another_machine_is_reached_where_it_comes_from(
     assert told.advertise_peer_urls == told.listen_peer_urls == ("http://10.0.0.5:2380",)
 
 
-def test_who_joins_on_its_own_machine_stays_there() -> None:
+def test_a_local_joiner_stays_on_loopback() -> None:
     own = from_flags(name="n4", server="http://127.0.0.2:2379").member
     assert own.listen_peer_urls == own.advertise_peer_urls == ("http://localhost:2380",)
 
@@ -160,9 +160,7 @@ def test_who_joins_on_its_own_machine_stays_there() -> None:
         ("http://127.0.0.1:2390", "http://127.0.0.1:2390"),
     ],
 )
-def test_a_later_start_may_leave_out_what_the_member_joined_with(
-    told: str, listened: str, tmp_path: Path
-) -> None:
+def test_a_restart_may_omit_the_join_settings(told: str, listened: str, tmp_path: Path) -> None:
     (tmp_path / "peer-urls.json").write_text(json.dumps({"format": 1, "peer_urls": [told]}))
     own = from_flags(data_dir=str(tmp_path)).member
     assert own.advertise_peer_urls == (told,)
@@ -181,7 +179,7 @@ def test_a_member_starts_also_while_its_machine_has_no_network(
     assert own.advertise_peer_urls == DEFAULT_PEER_URLS
 
 
-def test_a_name_that_the_list_of_servers_lacks_is_what_is_wrong() -> None:
+def test_a_name_missing_from_initial_cluster_is_reported() -> None:
     three = "n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380"
     with pytest.raises(InvalidSetting) as raised:
         from_flags(initial_cluster=three, listen_client_urls="http://0.0.0.0:2379")
@@ -195,7 +193,7 @@ def test_a_server_listed_by_name_listens_at_every_address() -> None:
     assert own.advertise_peer_urls == ("http://n1:2380",)
 
 
-def test_what_a_list_of_servers_says_gives_way_to_flags() -> None:
+def test_flags_override_urls_derived_from_initial_cluster() -> None:
     own = from_flags(
         name="n1",
         initial_cluster="n1=http://lb:2380,n2=http://h:2380",
@@ -289,7 +287,7 @@ def test_config_files_are_yaml_json_or_toml(tmp_path) -> None:
     assert len(config.member.listen_client_urls) == 2
 
 
-def test_an_empty_token_file_is_no_reason_to_make_a_token_up(tmp_path) -> None:
+def test_an_empty_token_file_is_refused(tmp_path) -> None:
     path = tmp_path / "token"
     path.write_text("\n")
     with pytest.raises(InvalidSetting, match="is empty"):

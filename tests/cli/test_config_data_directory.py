@@ -1,4 +1,4 @@
-"""Where --data-dir leads, and what is said of a directory that no server could use."""
+"""Resolution of --data-dir, and the errors for a directory that no server could use."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def refusal(path: object) -> str:
     return refused.value.reason
 
 
-def test_a_file_in_place_of_the_snapshots_folder_is_refused(tmp_path: Path) -> None:
+def test_a_file_in_place_of_the_snapshot_directory_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "backup"
     file.touch()
     (tmp_path / "data-snapshots").touch()
@@ -45,7 +45,7 @@ def test_a_file_in_place_of_the_snapshots_folder_is_refused(tmp_path: Path) -> N
     load(data, {}, {})  # nothing is saved there
 
 
-def test_a_file_in_place_of_the_snapshots_folder_does_not_block_a_restart(tmp_path: Path) -> None:
+def test_a_file_in_place_of_the_snapshot_directory_does_not_block_a_restart(tmp_path: Path) -> None:
     file = tmp_path / "backup"
     file.touch()
     (tmp_path / "data").mkdir()
@@ -54,7 +54,7 @@ def test_a_file_in_place_of_the_snapshots_folder_does_not_block_a_restart(tmp_pa
     assert load(flags, {}, {}).snapshots.folder == str(file)
 
 
-def test_every_way_to_a_directory_is_one_path(tmp_path: Path, monkeypatch) -> None:
+def test_every_spelling_of_a_directory_resolves_to_one_path(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     there = tmp_path / "disk" / "data"
     there.mkdir(parents=True)
@@ -72,7 +72,7 @@ def test_a_link_to_a_missing_disk_is_refused(tmp_path: Path) -> None:
     assert "is not there" in refusal(link / "member")
 
 
-def test_what_is_no_directory_is_refused(tmp_path: Path) -> None:
+def test_a_path_that_is_not_a_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     assert "is a file, not a directory" in refusal(tmp_path / "file")
     assert "Not a directory" in refusal(tmp_path / "file" / "data")
@@ -80,7 +80,7 @@ def test_what_is_no_directory_is_refused(tmp_path: Path) -> None:
     assert "480 bytes" in refusal(tmp_path / "/".join(["n" * 200] * 3))
 
 
-def test_what_belongs_to_another_user_is_refused(tmp_path: Path, monkeypatch) -> None:
+def test_a_directory_of_another_user_is_refused(tmp_path: Path, monkeypatch) -> None:
     closed = {str(tmp_path)}
     allowed = os.access
     monkeypatch.setattr(os, "access", lambda path, mode: path not in closed and allowed(path, mode))
@@ -91,7 +91,7 @@ def test_what_belongs_to_another_user_is_refused(tmp_path: Path, monkeypatch) ->
     assert "own/raft belongs to" in refusal(tmp_path / "own")
 
 
-def test_a_new_member_needs_room_and_one_with_data_does_not(tmp_path: Path, monkeypatch) -> None:
+def test_only_a_new_member_needs_free_space(tmp_path: Path, monkeypatch) -> None:
     found = os.statvfs(tmp_path)
     full = os.statvfs_result((found.f_bsize, found.f_frsize, *found[2:4], 0, *found[5:]))
     monkeypatch.setattr(os, "statvfs", lambda _: full)
@@ -103,7 +103,7 @@ def test_a_new_member_needs_room_and_one_with_data_does_not(tmp_path: Path, monk
     assert directory(tmp_path) == str(tmp_path)
 
 
-def test_a_disk_that_does_not_answer_is_told_of(tmp_path: Path, monkeypatch) -> None:
+def test_a_hanging_disk_is_logged(tmp_path: Path, monkeypatch) -> None:
     told, lines, looked_up = Event(), [], os.path.realpath
 
     def warning(line: str) -> None:

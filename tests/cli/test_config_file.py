@@ -1,4 +1,4 @@
-"""Settings files as people save them: the same result, or one line with file, line, key and fix."""
+"""Settings files from any editor parse alike, or give one error with the file, line and key."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("content", "said"), REFUSED.items())
-def test_what_is_wrong_in_a_file_is_told_with_its_line(
+def test_an_error_in_a_file_is_reported_with_its_line(
     tmp_path: Path, content: str, said: str
 ) -> None:
     found = refusal(tmp_path / "etcd.conf.yml", content)
@@ -135,7 +135,7 @@ def test_a_key_that_etcd_ignores_gets_a_warning(tmp_path: Path, line: str, reaso
     assert replace(config, notices=()) == read(tmp_path / "plain.yml", PLAIN)
 
 
-def test_what_is_no_text_is_told(tmp_path: Path) -> None:
+def test_a_file_that_is_not_text_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "etcd.conf.yml"
     message = refusal(path, b"name: a\n# f\xfcr\n")
     assert "line 2" in message
@@ -144,14 +144,14 @@ def test_what_is_no_text_is_told(tmp_path: Path) -> None:
     assert "line 2: holds zeros" in refusal(path, b"name: a\n" + bytes(64))
 
 
-def test_a_file_that_can_not_be_read_is_told(tmp_path: Path) -> None:
+def test_an_unreadable_file_is_refused(tmp_path: Path) -> None:
     for path, said in ((tmp_path, "Is a directory"), (tmp_path / "absent", "No such file")):
         with pytest.raises(InvalidSetting) as refused:
             read_config_file(str(path))
         assert refused.value.reason.startswith(f"{path}: {said}")
 
 
-def test_toml_is_told_of_with_its_lines_as_well(tmp_path: Path) -> None:
+def test_toml_errors_have_lines_too(tmp_path: Path) -> None:
     path = tmp_path / "a.toml"
     content = 'name = "a"\n[peer-transport-security]\n"auto-tls" = "maybe"\n'
     assert refusal(path, content).startswith("line 3: auto-tls: 'maybe' is neither")
@@ -163,9 +163,7 @@ def test_toml_is_told_of_with_its_lines_as_well(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", ["", "# nothing yet\n"])
-def test_a_file_without_a_setting_leaves_the_flags_to_say_where_the_data_is(
-    tmp_path: Path, content: str
-) -> None:
+def test_an_empty_file_needs_a_data_directory_from_the_flags(tmp_path: Path, content: str) -> None:
     path = tmp_path / "etcd.conf.yml"
     path.write_text(content)
     file, data = read_config_file(str(path)), str(tmp_path / "data")

@@ -16,7 +16,7 @@ def settings(**flags: object) -> ServerConfig:
     return load({name.replace("_", "-"): value for name, value in flags.items()}, {}, {})
 
 
-def test_nothing_is_secure_unless_asked() -> None:
+def test_tls_is_off_by_default() -> None:
     assert settings().security == SecurityConfig()
     assert settings().security.min_version == "TLS1.2"
 
@@ -38,7 +38,7 @@ def test_both_sides_are_read_by_etcds_names() -> None:
     ).security
     assert (security.client.cert_file, security.client.key_file) == ("c", "k")
     assert security.client.crl_file == "crl"
-    # A CA file alone asks clients for a certificate (etcd behaviour).
+    # A CA file alone makes client certificates mandatory (etcd behaviour).
     assert security.client.verifies_clients
     assert not security.client.client_cert_auth
     assert (security.peer.cert_file, security.peer.client_cert_file) == ("pc", "pcc")
@@ -46,7 +46,7 @@ def test_both_sides_are_read_by_etcds_names() -> None:
     assert security.min_version == "TLS1.3"
 
 
-def test_variables_and_files_hold_them_too() -> None:
+def test_tls_settings_can_come_from_variables_and_files() -> None:
     assert load({}, {"DQLITE_PY_AUTO_TLS": "true"}, {}).security.client.auto
     assert load({}, {}, {"peer-auto-tls": True}).security.peer.auto
 
@@ -108,13 +108,13 @@ def test_cipher_suites_are_given_by_etcds_names() -> None:
 
 
 @pytest.mark.parametrize("name", CIPHER_SUITES.values())
-def test_openssl_has_every_suite_that_is_taken(name: str) -> None:
+def test_openssl_supports_every_accepted_suite(name: str) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.set_ciphers(name)
     assert name in [one["name"] for one in context.get_ciphers()]
 
 
-def test_urls_without_tls_beside_certificates_are_warned_of() -> None:
+def test_plaintext_urls_with_certificates_get_a_warning() -> None:
     config = settings(
         cert_file="c",
         key_file="k",

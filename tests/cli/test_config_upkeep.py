@@ -1,4 +1,4 @@
-"""Settings of what a server does to its data by itself."""
+"""Settings for automatic compaction and corruption checks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def settings(**flags: object) -> UpkeepConfig:
     return load({name.replace("_", "-"): value for name, value in flags.items()}, {}, {}).upkeep
 
 
-def test_nothing_happens_by_itself_unless_asked_for() -> None:
+def test_automatic_maintenance_is_off_by_default() -> None:
     assert settings() == UpkeepConfig()
 
 
@@ -28,7 +28,7 @@ def test_nothing_happens_by_itself_unless_asked_for() -> None:
         ("revision", "0", 0.0, 0),
     ],
 )
-def test_retention_means_what_its_mode_says(
+def test_retention_is_parsed_according_to_the_mode(
     mode: str, retention: str, after_s: float, revisions: int
 ) -> None:
     found = settings(auto_compaction_mode=mode, auto_compaction_retention=retention)
@@ -39,7 +39,7 @@ def test_retention_means_what_its_mode_says(
     ("mode", "retention"),
     [("periodic", "x"), ("periodic", "-1h"), ("periodic", ""), ("revision", "1h"), ("x", "1")],
 )
-def test_a_retention_that_means_nothing_is_refused(mode: str, retention: str) -> None:
+def test_an_invalid_retention_is_refused(mode: str, retention: str) -> None:
     with pytest.raises(InvalidSetting, match="auto-compaction"):
         settings(auto_compaction_mode=mode, auto_compaction_retention=retention)
 
@@ -50,7 +50,7 @@ def test_a_settings_file_may_hold_the_retention_as_a_number() -> None:
 
 
 @pytest.mark.parametrize("prefix", ["", "experimental-"])
-def test_members_are_compared_by_etcds_newer_and_older_flags(prefix: str) -> None:
+def test_corruption_checks_accept_etcds_newer_and_older_flags(prefix: str) -> None:
     flags = {f"{prefix}corrupt-check-time": "1m", f"{prefix}initial-corrupt-check": "true"}
     found = load(flags, {}, {}).upkeep
     assert (found.compare_every_s, found.compares_at_start) == (60.0, True)

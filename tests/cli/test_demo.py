@@ -1,4 +1,4 @@
-"""The demo as a stranger runs it."""
+"""The demo, run as a user runs it."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ pytestmark = [
 DEMO = (sys.executable, "-m", "dqlite_py", "demo")
 
 
-def test_the_demo_holds_and_leaves_nothing_behind(tmp_path) -> None:
+def test_the_demo_passes_and_leaves_nothing_behind(tmp_path) -> None:
     done = run(["env", f"TMPDIR={tmp_path}", *DEMO], timeout_s=80.0)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "All of it held" in done.stdout
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_server_that_is_late_is_quoted(tmp_path, monkeypatch) -> None:
+def test_a_slow_server_is_reported_with_its_log(tmp_path, monkeypatch) -> None:
     (place,) = demo_cluster.make_places(tmp_path, ["n1"])
     late = demo_cluster.Process(place, ["sh", "-c", "echo waiting for a disk; exec sleep 60"])
     late.start()

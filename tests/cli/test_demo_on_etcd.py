@@ -1,4 +1,4 @@
-"""The demo's own correctness, shown on the real etcd: the tour must pass there too."""
+"""The demo's tour must also pass on the real etcd, which validates the tour itself."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def launch_etcd(place: Place, places: Sequence[Place]) -> list[str]:
     ]
 
 
-def test_the_tour_holds_on_the_real_etcd(tmp_path: Path, monkeypatch, capsys) -> None:
+def test_the_tour_passes_on_the_real_etcd(tmp_path: Path, monkeypatch, capsys) -> None:
     monkeypatch.setattr(demo_cluster, "TOTAL_PUTS", 600)
     monkeypatch.setattr(demo_cluster, "KILL_AFTER_PUTS", 200)
     cluster = DemoCluster(make_places(tmp_path, ("n1", "n2", "n3")), launch_etcd)
@@ -49,7 +49,7 @@ def test_the_tour_holds_on_the_real_etcd(tmp_path: Path, monkeypatch, capsys) ->
     assert printed.count("hash") >= 3
 
 
-def test_a_server_that_does_not_start_is_told_with_its_log(tmp_path: Path) -> None:
+def test_a_server_that_does_not_start_is_reported_with_its_log(tmp_path: Path) -> None:
     def launch(place: Place, places: Sequence[Place]) -> list[str]:
         return ["/bin/sh", "-c", "echo no luck today; exit 3"]
 

@@ -1,4 +1,4 @@
-"""No flag of etcd's is unknown, and docs/flags.md says what becomes of each."""
+"""Every etcd flag is recognized, and docs/flags.md documents how each is treated."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.kit.processes import run
 from tests.kit.products import etcd_binary
 from tests.kit.requirements import ETCD
 
-# etcd 3.6's and 3.7's flags that 3.5.1 lacks; its help is not at hand to be asked.
+# The flags of etcd 3.6 and 3.7 that 3.5.1 lacks, listed here because those binaries are optional.
 NEWER = """
 feature-gates listen-client-http-urls max-concurrent-streams enable-grpc-gateway
 raft-read-timeout raft-write-timeout memory-mlock max-learners snapshot-catchup-entries
@@ -93,7 +93,7 @@ def test_no_flag_of_later_versions_is_unknown() -> None:
 
 
 @pytest.mark.parametrize("flag", UNSERVED, ids=lambda flag: flag.name)
-def test_a_flag_without_effect_is_silent_at_etcds_default_and_told_of_otherwise(flag) -> None:
+def test_a_flag_without_effect_warns_unless_it_has_etcds_default(flag) -> None:
     assert not from_flags(**{flag.name: flag.default}).notices
     others = (True, False, "7", "7s", "array", "proxy", "exit", "gone", "x")
     for other in others:
@@ -121,7 +121,7 @@ def test_wrong_values_of_flags_without_effect_are_refused() -> None:
         from_flags(backend_batch_interval="100")
 
 
-def test_variables_have_etcds_names_too_and_what_they_lose_to_is_told() -> None:
+def test_etcds_variables_work_and_warn_when_overridden() -> None:
     environ = {
         "ETCD_NAME": "variable",
         "ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL": "5s",
@@ -188,7 +188,7 @@ auto-compaction-retention: "1000"
 """
 
 
-def test_a_settings_file_of_etcds_is_read(tmp_path: Path) -> None:
+def test_an_etcd_settings_file_is_read(tmp_path: Path) -> None:
     path = tmp_path / "etcd.conf.yml"
     path.write_text(CONFIG_FILE)
     config = load({"name": "flag"}, {}, read_config_file(str(path)))
@@ -205,7 +205,7 @@ def test_a_settings_file_of_etcds_is_read(tmp_path: Path) -> None:
     assert set(notices(config)) == {"--name", "--max-wals", "--enable-v2"}
 
 
-def test_a_section_knows_the_keys_of_etcds(tmp_path: Path) -> None:
+def test_sections_accept_etcds_keys(tmp_path: Path) -> None:
     assert {flag for keys in SECTIONS.values() for flag in keys.values()} <= known()
     path = tmp_path / "bad.yml"
     for content in (
@@ -225,7 +225,7 @@ def test_a_section_knows_the_keys_of_etcds(tmp_path: Path) -> None:
     assert read_config_file(str(path)) == {}
 
 
-def test_flags_may_be_written_as_go_has_them() -> None:
+def test_flags_may_use_go_syntax() -> None:
     is_switch = {"name": False, "quota-backend-bytes": False, "pre-vote": True}
     assert as_options(
         ["-name", "x", "--quota-backend-bytes", "-1", "--pre-vote", "-pre-vote=false"], is_switch
@@ -297,7 +297,7 @@ def test_feature_gates() -> None:
         ("discovery-srv", "example.org"),
     ],
 )
-def test_a_wrong_setting_of_etcds_is_refused_by_its_name(setting: str, value: object) -> None:
+def test_an_invalid_etcd_setting_is_refused_by_its_name(setting: str, value: object) -> None:
     with pytest.raises(InvalidSetting) as refused:
         load({setting: value}, {}, {})
     assert refused.value.setting == setting
@@ -313,7 +313,7 @@ def test_a_wrong_setting_of_etcds_is_refused_by_its_name(setting: str, value: ob
         ("--nothing-like-it", None),
     ],
 )
-def test_a_wrong_flag_gets_the_nearest_right_one(argument: str, meant: str | None) -> None:
+def test_an_unknown_flag_gets_the_closest_suggestion(argument: str, meant: str | None) -> None:
     from click import Context, UsageError
 
     command = ServerCommand("server", params=options())

@@ -1,4 +1,4 @@
-"""Log lines towards readers that are slow, gone, or have no room."""
+"""Logging to a reader that is slow or gone, and to a full disk."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def read_all(descriptor: int, into: list[bytes]) -> threading.Thread:
     return thread
 
 
-def test_a_reader_that_stands_still_holds_up_nobody_and_hears_what_it_missed(pipe) -> None:
+def test_a_stalled_reader_blocks_nothing_and_gets_the_dropped_count(pipe) -> None:
     handler = LineHandler(pipe[1])
     log = logger(handler)
     count = 3 * WAITING_MAX_BYTES // len(LINE)
@@ -68,14 +68,14 @@ def test_a_reader_that_stands_still_holds_up_nobody_and_hears_what_it_missed(pip
     assert int(missing.rpartition("lines=")[2]) == count - len(kept)
 
 
-def test_a_closed_pipe_is_no_error_of_whoever_logs(pipe) -> None:
+def test_a_closed_pipe_raises_no_error_in_the_caller(pipe) -> None:
     log = logger(LineHandler(pipe[1]))
     os.close(pipe[0])
     for _ in range(3):
         log.info(LINE)
 
 
-def test_a_line_longer_than_a_pipe_takes_at_once_stays_in_order(pipe) -> None:
+def test_a_line_longer_than_the_pipe_buffer_stays_in_order(pipe) -> None:
     handler = LineHandler(pipe[1])
     log = logger(handler)
     read: list[bytes] = []
@@ -89,40 +89,40 @@ def test_a_line_longer_than_a_pipe_takes_at_once_stays_in_order(pipe) -> None:
     assert numbers == [str(number) for number in range(50)]
 
 
-def test_a_full_disk_costs_lines_and_no_more() -> None:
+def test_a_full_disk_only_drops_lines() -> None:
     with open("/dev/full", "wb", buffering=0) as full:
         log = logger(LineHandler(full.fileno()))
         for _ in range(3):
             log.info(LINE)
 
 
-def test_a_terminal_that_nobody_reads_holds_up_nobody() -> None:
+def test_an_unread_terminal_blocks_nothing() -> None:
     ours, theirs = pty.openpty()
     handler = LineHandler(theirs)
     log = logger(handler)
     for _ in range(2000):
         log.info(LINE)
     assert handler.is_behind
-    os.close(ours)  # whoever writes to it is released
+    os.close(ours)  # unblocks the writing thread
     eventually(lambda: not handler.is_behind, "nothing waits for a terminal that is gone")
     os.close(theirs)
 
 
-def test_a_wrong_call_of_the_log_is_a_line_too(tmp_path: Path) -> None:
+def test_a_faulty_log_call_still_gives_a_line(tmp_path: Path) -> None:
     path = tmp_path / "log"
     with path.open("ab") as file:
         logger(LineHandler(file.fileno())).info("%d of %d", 1)
     assert "%d of %d" in path.read_text()
 
 
-def test_a_named_pipe_that_nobody_reads_is_refused(tmp_path: Path) -> None:
+def test_a_named_pipe_without_a_reader_is_refused(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "log")
     with pytest.raises(OSError, match="No such device"):
         LineHandler(path=str(tmp_path / "log"))
 
 
-def test_a_forked_process_logs_on_though_its_parent_was_behind(pipe, tmp_path: Path) -> None:
-    """In a process of its own: pytest's has threads that a fork would warn of."""
+def test_a_forked_process_logs_although_its_parent_had_a_backlog(pipe, tmp_path: Path) -> None:
+    """Runs in a separate process, because forking pytest with its threads would warn."""
     code = """
 import logging, os, sys
 from dqlite_py.cli.logs import LineHandler
@@ -143,7 +143,7 @@ os._exit(status and 1)
     assert subprocess.run([sys.executable, "-c", code], timeout=20, check=False).returncode == 0
 
 
-def test_what_is_logged_before_a_normal_end_arrives() -> None:
+def test_queued_lines_are_written_before_a_normal_exit() -> None:
     code = """
 import logging
 from dqlite_py.cli.logs import LineHandler

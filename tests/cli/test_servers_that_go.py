@@ -1,4 +1,4 @@
-"""``dqlite-py sql`` whose servers go while it is connected: it says so, and ends soon."""
+"""``dqlite-py sql`` reports servers that are lost while it is connected, and exits soon."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
 
 @contextmanager
 def shell(server: ServerProcess) -> Iterator[subprocess.Popen[str]]:
-    """A shell in a pipe that has had an answer."""
+    """A shell that reads from a pipe and has already received one response."""
     command = [sys.executable, "-m", "dqlite_py", "sql", "shop", "--create", "-m", "csv"]
     pipe = subprocess.PIPE
     with subprocess.Popen(
@@ -50,7 +50,7 @@ def shell(server: ServerProcess) -> Iterator[subprocess.Popen[str]]:
 
 
 @pytest.mark.parametrize("statement", ["SELECT 2;", "INSERT INTO item VALUES (2);", ".tables"])
-def test_it_says_what_it_waits_for_and_ends(server: ServerProcess, statement: str) -> None:
+def test_the_shell_reports_a_lost_server_and_exits(server: ServerProcess, statement: str) -> None:
     with shell(server) as process:
         server.terminate()
         try:
@@ -64,10 +64,10 @@ def test_it_says_what_it_waits_for_and_ends(server: ServerProcess, statement: st
     assert where in reason
 
 
-def test_a_write_under_way_may_have_happened(server: ServerProcess) -> None:
+def test_a_write_in_flight_is_reported_as_unknown(server: ServerProcess) -> None:
     with shell(server) as process:
         assert process.stdin is not None
-        server.pause()  # it has the request, and no answer comes
+        server.pause()  # the request arrives, but gets no response
         process.stdin.write("UPDATE item SET name = 3;\n")
         process.stdin.flush()
         assert process.stderr is not None
@@ -82,7 +82,7 @@ def test_a_write_under_way_may_have_happened(server: ServerProcess) -> None:
     assert "nothing listens there" in reason
 
 
-def test_it_goes_on_with_a_server_that_comes_back(server: ServerProcess) -> None:
+def test_the_shell_continues_when_the_server_returns(server: ServerProcess) -> None:
     with shell(server) as process:
         assert process.stdin is not None
         assert process.stderr is not None
@@ -94,7 +94,7 @@ def test_it_goes_on_with_a_server_that_comes_back(server: ServerProcess) -> None
         assert process.communicate(timeout=60) == ("two\n2\n", "")
 
 
-def test_what_a_living_server_works_on_goes_on_in_silence(server: ServerProcess) -> None:
+def test_a_long_statement_on_a_live_server_prints_no_notice(server: ServerProcess) -> None:
     with shell(server) as process:
         printed, errors = process.communicate(LONG, timeout=120)
     assert (printed, errors, process.returncode) == ("count(*)\n12000000\n", "", 0)

@@ -72,7 +72,7 @@ def sql(service: FakeSql, *arguments: str, typed: str = "") -> Printed:
     return Printed(code, output.getvalue(), errors.getvalue())
 
 
-def test_a_process_prints_plain_text_and_its_error_apart(service: FakeSql, database: str) -> None:
+def test_results_go_to_stdout_and_errors_to_stderr(service: FakeSql, database: str) -> None:
     command = [sys.executable, "-m", "dqlite_py", *arguments_for(service, database)]
     typed = "SELECT name FROM drink WHERE id = 1; SELECT wrong;"
     ended = subprocess.run(
@@ -115,7 +115,7 @@ def test_each_mode_prints_plain_text_into_a_pipe(service: FakeSql, database: str
         *("-json", "-line", "-list", "-list -header"),
     ],
 )
-def test_flags_of_sqlite3_print_what_it_prints(
+def test_sqlite3_flags_give_the_output_of_sqlite3(
     service: FakeSql, tmp_path: Path, flags: str
 ) -> None:
     rows = """CREATE TABLE kept (id, "a name"); INSERT INTO kept VALUES
@@ -146,7 +146,7 @@ def test_flags_of_sqlite3_print_what_it_prints(
         (".restore cut.db", "can not be read: "),
     ],
 )
-def test_no_database_is_made_for_what_is_refused_at_once(
+def test_no_database_is_created_if_the_first_transaction_fails_its_dry_run(
     service: FakeSql, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, typed: str, reason: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -165,14 +165,18 @@ def test_no_database_is_made_for_what_is_refused_at_once(
     assert "vain" not in sql(service, "-c", ".databases").stdout
 
 
-def test_a_database_is_made_for_nothing_and_for_what_only_servers_judge(service: FakeSql) -> None:
+def test_a_database_is_created_for_empty_input_and_if_the_dry_run_cannot_decide(
+    service: FakeSql,
+) -> None:
     for number, typed in enumerate(("", "-- none\n", ".headers off", "SELECT newer();")):
         made = f"made{number}"
         sql(service, made, "--create", typed=typed)
         assert made in sql(service, "-c", ".databases").stdout
 
 
-def test_a_script_may_allow_itself_more_in_a_new_database(service: FakeSql, tmp_path: Path) -> None:
+def test_a_script_may_relax_checks_by_pragma_in_a_new_database(
+    service: FakeSql, tmp_path: Path
+) -> None:
     script = (
         "PRAGMA ignore_check_constraints=ON; CREATE TABLE lax (a CHECK (a > 0));"
         "INSERT INTO lax VALUES (-1);"
@@ -183,7 +187,7 @@ def test_a_script_may_allow_itself_more_in_a_new_database(service: FakeSql, tmp_
         assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_c_still_takes_what_stands_right_behind_it(service: FakeSql, database: str) -> None:
+def test_option_c_accepts_an_attached_value(service: FakeSql, database: str) -> None:
     assert sql(service, database, "-mcsv", "-cSELECT 7").stdout == "7\n7\n"
     assert sql(service, database, "-cmd", ".headers off", "-m", "csv", "SELECT 8").stdout == "8\n"
 
@@ -206,7 +210,7 @@ def test_sql_that_windows_saved_is_read(
 
 
 @pytest.mark.parametrize("decides", [False, True])
-def test_a_long_file_is_read_by_statement_and_whole_or_not_at_all(
+def test_a_long_file_is_streamed_and_applied_atomically(
     service: FakeSql, database: str, tmp_path: Path, decides: bool
 ) -> None:
     rows = [f"INSERT INTO drink(name) VALUES('{'x' * 1000} {n}');\n" for n in range(400)]
@@ -224,7 +228,7 @@ def test_a_long_file_is_read_by_statement_and_whole_or_not_at_all(
     assert sql(service, database, *count).stdout == "402\n"
 
 
-def test_a_long_text_with_semicolons_is_read_in_a_moment() -> None:
+def test_a_long_text_with_semicolons_is_read_quickly() -> None:
     page = ["let a = 'x;'';\n", "/* it;\n", '-- "b" [c];\n'] * 50_000
     texts = ["INSERT INTO page VALUES ('", *(one.replace("'", "''") for one in page), "');\n"]
     script = [*texts, "SELECT 1 -- it's;\n", ", 'a;b';\n", "SELECT [x;\n", "], 2;\n"]
@@ -233,7 +237,7 @@ def test_a_long_text_with_semicolons_is_read_in_a_moment() -> None:
     assert "".join(text for _, text in found) == "".join(script)
 
 
-def test_sql_may_stand_behind_the_name_as_with_sqlite3(service: FakeSql, database: str) -> None:
+def test_sql_may_follow_the_database_name_as_with_sqlite3(service: FakeSql, database: str) -> None:
     printed = sql(service, database, "SELECT 2", "SELECT 3", "-m", "csv", "-c", "SELECT 1")
     assert (printed.stdout, printed.stderr) == ("1\n1\n2\n2\n3\n3\n", "")
 
@@ -265,7 +269,7 @@ def test_the_first_error_ends_a_pipe_with_its_line(service: FakeSql, database: s
         (("-c", ".consistency eventual"), "none of linearizable"),
     ],
 )
-def test_mistakes_are_told_in_a_line(
+def test_mistakes_are_reported_in_one_line(
     service: FakeSql, arguments: tuple[str, ...], reason: str
 ) -> None:
     printed = sql(service, *arguments)
@@ -275,7 +279,7 @@ def test_mistakes_are_told_in_a_line(
     assert printed.stderr.count("\n") == 1
 
 
-def test_a_file_in_place_of_sql_or_a_database_is_told(
+def test_a_file_given_as_sql_or_as_a_database_gets_a_hint(
     service: FakeSql, database: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -293,7 +297,7 @@ def test_a_transaction_may_span_lines_of_a_pipe(service: FakeSql, database: str)
     assert json.loads(printed.stdout) == [{"n": 2}]
 
 
-def test_a_transaction_that_nothing_ends_is_undone_and_told(
+def test_an_unfinished_transaction_is_rolled_back_with_a_warning(
     service: FakeSql, database: str
 ) -> None:
     printed = sql(service, database, "-c", "BEGIN", "-c", "DELETE FROM drink")
@@ -302,7 +306,7 @@ def test_a_transaction_that_nothing_ends_is_undone_and_told(
     assert sql(service, database, "-list", "SELECT count(*) FROM drink") == (0, "2\n", "")
 
 
-def test_a_dump_makes_the_same_database_anew(service: FakeSql, database: str) -> None:
+def test_a_dump_recreates_the_same_database(service: FakeSql, database: str) -> None:
     more = """
         CREATE VIRTUAL TABLE words USING fts5(text);
         INSERT INTO words(rowid, text) VALUES (7, 'green tea'), (9, 'black tea');
@@ -337,7 +341,7 @@ def test_a_dump_makes_the_same_database_anew(service: FakeSql, database: str) ->
     assert sql(service, copy, "-c", ".dump DRINK").stdout == dumped_alone
 
 
-def test_a_backup_is_a_file_of_sqlite(service: FakeSql, database: str, tmp_path: Path) -> None:
+def test_a_backup_is_a_sqlite_file(service: FakeSql, database: str, tmp_path: Path) -> None:
     path = tmp_path / "copy.sqlite"
     assert sql(service, database, "-c", f".backup '{path}'").returncode == 0
     with sqlite3.connect(path) as copy:
@@ -346,7 +350,7 @@ def test_a_backup_is_a_file_of_sqlite(service: FakeSql, database: str, tmp_path:
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_file_of_sqlite_replaces_a_database_or_changes_nothing(
+def test_a_restore_replaces_a_database_or_changes_nothing(
     service: FakeSql, database: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "old's.sqlite"
@@ -358,7 +362,7 @@ def test_a_file_of_sqlite_replaces_a_database_or_changes_nothing(
             CREATE VIEW names AS SELECT name FROM parent; PRAGMA user_version = 12;
         """)
     old.close()
-    for _ in range(2):  # the second time over what the first one made
+    for _ in range(2):  # the second run overwrites the first
         assert sql(service, database, "-c", f'.restore "{path}"').stderr == ""
     assert sql(service, database, "-c", ".tables").stdout.split() == ["child", "names", "parent"]
     typed = "INSERT INTO parent (name) VALUES ('eve') RETURNING id; PRAGMA user_version;"
@@ -424,7 +428,7 @@ def test_csv_is_read_as_spreadsheets_save_it(
     query = "SELECT count(*), sum(price), count(price) FROM sheet"
     if remark == "without a heading":
         query = query.replace("price", "column3")
-    elif remark != "TEXT":  # 007 is no number
+    elif remark != "TEXT":  # 007 is not a number
         query += " WHERE id IN (5, 6)"
     count, total, prices = (
         sql(service, database, "-m", "csv", "-c", query).stdout.split()[1].split(",")
@@ -432,7 +436,7 @@ def test_csv_is_read_as_spreadsheets_save_it(
     assert (count, float(total) in {1.5, 2.0}, prices) == ("2", True, "1")
 
 
-def test_a_workbook_is_told_from_text(service: FakeSql, database: str, tmp_path: Path) -> None:
+def test_a_workbook_is_refused_as_csv(service: FakeSql, database: str, tmp_path: Path) -> None:
     path = tmp_path / "sheet.xlsx"
     with zipfile.ZipFile(path, "w") as book:
         book.writestr("[Content_Types].xml", "")
@@ -440,7 +444,7 @@ def test_a_workbook_is_told_from_text(service: FakeSql, database: str, tmp_path:
     assert (refused.returncode, "CSV" in refused.stderr) == (1, True)
 
 
-def test_a_database_where_text_is_meant_is_told(
+def test_a_database_given_as_a_text_file_is_refused(
     service: FakeSql, database: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "old.db"
@@ -467,7 +471,7 @@ def test_lines_that_lack_cells_are_counted(service: FakeSql, database: str, tmp_
     assert "2 lines imported; 1 of them with fewer cells than columns; new table" in printed.stderr
 
 
-def test_a_quote_that_is_left_open_is_refused_before_all_is_in_memory(
+def test_an_unclosed_quote_is_refused_before_the_file_fills_memory(
     service: FakeSql, database: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sql_import, "CELL_MAX", 1000)
@@ -493,7 +497,7 @@ def test_a_quote_open_at_the_end_of_a_file_is_refused_with_its_line(
     assert printed.stdout.split() == ["612C2262", "630A64"]
 
 
-def test_numbers_have_commas_where_semicolons_separate(
+def test_files_with_semicolons_use_decimal_commas(
     service: FakeSql, database: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "prices.csv"
@@ -504,7 +508,7 @@ def test_numbers_have_commas_where_semicolons_separate(
     known = "CREATE TABLE known (price DECIMAL, size REAL, note)"
     filled = sql(service, database, "-list", known, f".import {path} known", f"{query} known")
     assert (made.stdout, filled.stdout) == ("1001.25|3|1,5|a\n", "1001.25|3.0|1,5|a\n")
-    # What may be thousands stays as it is.
+    # A number that may have a thousands separator stays text.
     for number, text in enumerate(('price,size\n"1,500",3\n', "price;size\n2.500;3\n1,50;3\n")):
         path.write_text(text)
         query = f"SELECT DISTINCT typeof(price) FROM other{number}"
@@ -512,7 +516,7 @@ def test_numbers_have_commas_where_semicolons_separate(
         assert done.stdout == "text\n"
 
 
-def test_an_interrupted_import_says_how_much_is_in(
+def test_an_interrupted_import_reports_its_row_count(
     service: FakeSql, database: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lots = iter([Connection.executemany])
@@ -557,7 +561,7 @@ def test_csv_without_a_heading_goes_into_a_table_that_has_its_columns(
         ("", "there is no line in it"),
     ],
 )
-def test_csv_that_does_not_fit_is_refused_before_a_row_is_in(
+def test_csv_that_does_not_fit_is_refused_before_any_insert(
     service: FakeSql, database: str, tmp_path: Path, content: str, reason: str
 ) -> None:
     path = tmp_path / "wrong.csv"
@@ -571,7 +575,7 @@ def test_csv_that_does_not_fit_is_refused_before_a_row_is_in(
     )
 
 
-def test_a_heading_with_a_name_twice_makes_no_table(
+def test_a_heading_with_a_duplicate_name_creates_no_table(
     service: FakeSql, database: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "twice.csv"
@@ -583,7 +587,7 @@ def test_a_heading_with_a_name_twice_makes_no_table(
     assert sql(service, database, "-c", ".tables").stdout == "drink\n"
 
 
-def test_what_looks_like_a_formula_stays_text_there_and_back(
+def test_text_like_a_formula_survives_export_and_import(
     service: FakeSql, database: str, tmp_path: Path
 ) -> None:
     texts = [*LIKE_A_FORMULA, *NOT_ONE]
@@ -599,7 +603,7 @@ def test_what_looks_like_a_formula_stays_text_there_and_back(
     assert json.loads(printed.stdout) == [{"n": len(texts)}]
 
 
-def test_databases_are_made_listed_and_dropped(service: FakeSql) -> None:
+def test_databases_are_created_listed_and_dropped(service: FakeSql) -> None:
     made = sql(service, "-c", ".create shelf", "-c", "CREATE TABLE t (a)", "-c", ".tables")
     assert (made.stdout, made.stderr) == ("t\n", "")
     listed = sql(service, "-m", "csv", "-c", ".databases").stdout.splitlines()
@@ -619,7 +623,7 @@ def test_a_plan_is_a_tree(service: FakeSql, database: str) -> None:
     assert "    SEARCH drink USING INTEGER PRIMARY KEY (rowid=?)" in lines
 
 
-def test_at_a_terminal_it_asks_answers_and_remembers(
+def test_the_interactive_shell_prompts_prints_and_keeps_history(
     service: FakeSql, database: str, tmp_path: Path
 ) -> None:
     leader, follower = pty.openpty()
@@ -649,22 +653,22 @@ def test_at_a_terminal_it_asks_answers_and_remembers(
 
 
 def read_until(terminal: int, text: str | None) -> str:
-    """Return what the terminal shows up to ``text``, or to the end; answer what it is asked."""
+    """Read the terminal up to ``text`` or to its end, and reply to its cursor queries."""
     seen = ""
     while text is None or text not in seen:
         assert select([terminal], [], [], 30)[0], f"no {text!r} in {seen!r}"
         try:
             piece = os.read(terminal, 4096)
-        except OSError:  # the other side has gone
+        except OSError:  # the shell has exited
             assert text is None, seen
             break
-        if b"\x1b[6n" in piece:  # where is the cursor?
+        if b"\x1b[6n" in piece:  # a cursor position request
             os.write(terminal, b"\x1b[1;1R")
         seen += CONTROL.sub("", piece.decode(errors="replace"))
     return seen
 
 
-def test_words_are_completed_by_where_they_stand() -> None:
+def test_completion_depends_on_the_position() -> None:
     words = Words(DOTS, lambda: ["drink", "drinker"])
 
     def completed(text: str) -> list[str]:
@@ -675,7 +679,7 @@ def test_words_are_completed_by_where_they_stand() -> None:
     assert completed("sel") == ["SELECT"]
 
 
-def test_of_rows_that_went_together_the_wrong_one_is_named(service: FakeSql, database: str) -> None:
+def test_the_failing_row_of_a_batch_is_named(service: FakeSql, database: str) -> None:
     rows = "".join(f"INSERT INTO drink VALUES({n},{n},NULL);\n" for n in (10, 11, 11, 12))
     found = sql(service, database, typed=rows)
     assert found.returncode == 1

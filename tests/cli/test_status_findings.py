@@ -1,4 +1,4 @@
-"""What ``dqlite-py status`` says is wrong, of servers that pose as what a test can not arrange."""
+"""The problems that ``dqlite-py status`` reports, tested with fake servers."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ DAY_S = 86_400
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What these servers say does not pass by waiting."""
+    """Skip the wait for transient problems, because the fake servers never change."""
     monkeypatch.setattr("dqlite_py.cli.status.PATIENCE_S", 0.3)
 
 
 def status(capsys: Any, endpoints: str, *flags: str) -> tuple[int, str, list[str]]:
-    """Return the exit code, the table and the lines about what is wrong."""
+    """Return the exit code, the table, and the lines that report problems."""
     code = main(["status", "--cluster", "--endpoints", endpoints, *flags])
     printed = capsys.readouterr()
     return code, printed.out, printed.err.splitlines()
 
 
-def test_nothing_is_said_of_a_cluster_that_is_well(capsys) -> None:
+def test_a_healthy_cluster_has_no_findings(capsys) -> None:
     with posing(Pose(1, "n1"), Pose(2, "n2"), Pose(3, "n3")) as endpoints:
         code, table, lines = status(capsys, endpoints)
     assert (code, lines) == (0, [])
@@ -77,7 +77,7 @@ def test_followers_of_different_leaders_of_one_term_are_of_two_histories(capsys)
     assert "histories" in line
 
 
-def test_a_member_that_lags_is_given_a_time_or_none(capsys) -> None:
+def test_a_lagging_member_is_reported_with_an_estimate_if_possible(capsys) -> None:
     slow = Pose(2, "n2", committed=100, applied=range(10, 60))
     stuck = Pose(3, "n3", applied=[40])
     with posing(Pose(1, "n1"), slow, stuck) as endpoints:
@@ -88,12 +88,12 @@ def test_a_member_that_lags_is_given_a_time_or_none(capsys) -> None:
     assert "entries behind: it catches up in about" in lines[0]
 
 
-def test_a_member_that_has_caught_up_a_moment_later_is_well(capsys) -> None:
+def test_a_member_that_catches_up_a_moment_later_is_healthy(capsys) -> None:
     with posing(Pose(1, "n1"), Pose(2, "n2", applied=[90, 95, 100])) as endpoints:
         assert status(capsys, endpoints)[::2] == (0, [])
 
 
-def test_a_member_that_advertises_where_nobody_reaches_it_is_not_taken_for_lost(capsys) -> None:
+def test_a_member_with_an_unreachable_client_url_is_not_reported_as_lost(capsys) -> None:
     listed = [member(1, "n1", 4), member(2, "n2", next(free_ports()))]
     for connected, remedy in ((True, "--advertise-client-urls"), (False, "start it;")):
         seen = admin_pb2.SeenMember(id=2, connected=connected)
@@ -104,7 +104,7 @@ def test_a_member_that_advertises_where_nobody_reaches_it_is_not_taken_for_lost(
         assert remedy in line
 
 
-def test_a_member_that_hangs_is_not_taken_for_a_wrong_port(capsys, monkeypatch) -> None:
+def test_a_hanging_member_is_not_mistaken_for_a_wrong_port(capsys, monkeypatch) -> None:
     for module in ("endpoints", "diagnosis"):
         monkeypatch.setattr(f"dqlite_py.cli.{module}.PROBE_TIMEOUT_S", 0.2)
     with closing(socket.create_server(("127.0.0.1", 0))) as hanging:
@@ -116,7 +116,7 @@ def test_a_member_that_hangs_is_not_taken_for_a_wrong_port(capsys, monkeypatch) 
     assert "removed" in line
 
 
-def test_a_member_that_has_just_died_is_not_told_to_advertise_another_address(capsys) -> None:
+def test_a_member_that_has_just_died_gets_no_advice_about_its_address(capsys) -> None:
     listed = [member(1, "n1", 4), member(2, "n2", next(free_ports())), member(3, "n3", 5)]
     first = Pose(1, "n1", members=listed, others=[admin_pb2.SeenMember(id=2, connected=True)])
     described = first.described
@@ -127,7 +127,7 @@ def test_a_member_that_has_just_died_is_not_told_to_advertise_another_address(ca
         return answer
 
     first.described = noticing  # type: ignore[method-assign]
-    with posing(first, Pose(3, "n3", members=listed)) as endpoints:  # a majority is there
+    with posing(first, Pose(3, "n3", members=listed)) as endpoints:  # a quorum is up
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
     assert "dqlite-py member remove 2" in line
@@ -142,7 +142,7 @@ def test_a_learner_that_has_caught_up_and_does_not_vote(capsys) -> None:
     assert "dqlite-py member promote ab" in line
 
 
-def test_a_learner_that_is_meant_to_stay_one_is_well(capsys) -> None:
+def test_a_permanent_learner_is_healthy(capsys) -> None:
     first = Pose(1, "n1", standing_learners=[0xAB])
     with posing(first, Pose(0xAB, "n2", is_learner=True)) as endpoints:
         assert status(capsys, endpoints)[::2] == (0, [])
@@ -156,7 +156,7 @@ def test_a_learner_that_is_meant_to_stay_one_is_well(capsys) -> None:
         Pose(2, "n2", errors=["memberID:2 alarm:NOSPACE "]),
     ],
 )
-def test_what_is_wrong_with_the_servers_asked_counts_without_asking_all(second: Pose) -> None:
+def test_problems_of_the_queried_servers_count_without_the_cluster_flag(second: Pose) -> None:
     with posing(Pose(1, "n1"), second) as endpoints:
         assert main(["status", "--endpoints", endpoints]) == 1
 
@@ -168,7 +168,7 @@ def test_what_is_wrong_with_the_servers_asked_counts_without_asking_all(second: 
         ("CORRUPT", ["etcdctl endpoint hashkv", "etcdctl alarm disarm"]),
     ],
 )
-def test_an_alarm_is_told_once_with_the_way_out(alarm: str, remedies: list[str], capsys) -> None:
+def test_an_alarm_is_reported_once_with_its_remedy(alarm: str, remedies: list[str], capsys) -> None:
     errors = [f"memberID:2 alarm:{alarm} "]
     poses = [Pose(number, f"n{number}", errors=errors) for number in (1, 2)]
     with posing(*poses) as endpoints:
@@ -192,7 +192,7 @@ def test_members_of_different_versions(capsys) -> None:
     ("days", "code", "words"),
     [(100, 0, []), (20, 1, ["certificate n1 ends in 19 days", "--cert-file"])],
 )
-def test_a_certificate_that_ends_within_30_days(
+def test_a_certificate_that_expires_within_30_days(
     days: int, code: int, words: list[str], tmp_path: Path, capsys
 ) -> None:
     ca = Authority(tmp_path)
@@ -211,11 +211,11 @@ def test_a_certificate_that_ends_within_30_days(
         ("peer", "authority", -300, -1, "certificate n1 has ended"),
         ("peer", "revocations", 0, 5, ""),
         ("client", "revocations", 0, -5, "list of revoked certificates n1 has ended"),
-        ("peer", "server", -3, 4, ""),  # a week long, which only machines renew
+        ("peer", "server", -3, 4, ""),  # valid for a week, so it is renewed automatically
         ("peer", "server", -6, 1, "certificate n1 ends in 0 days"),
     ],
 )
-def test_what_a_server_tells_of_its_files(
+def test_findings_about_the_certificates_that_a_server_reports(
     port: str, kind: str, begins_days: int, ends_days: int, told: str, capsys
 ) -> None:
     now_s = int(time.time())
@@ -227,7 +227,7 @@ def test_what_a_server_tells_of_its_files(
     assert told in "".join(lines)
 
 
-def test_a_certificate_that_has_ended_is_the_reason_given(tmp_path: Path, capsys) -> None:
+def test_an_expired_certificate_is_the_reason_given(tmp_path: Path, capsys) -> None:
     ca = Authority(tmp_path)
     with posing(Pose(1, "n1", certificate=ca.issue("n1", days=-1))) as endpoints:
         code, _, [line] = status(capsys, endpoints, f"--cacert={ca.path}")
@@ -236,7 +236,7 @@ def test_a_certificate_that_has_ended_is_the_reason_given(tmp_path: Path, capsys
     assert "--cert-file" in line
 
 
-def test_what_is_too_long_for_a_line_stands_below_it_whole(capsys, monkeypatch) -> None:
+def test_a_column_that_is_too_wide_moves_below_its_row(capsys, monkeypatch) -> None:
     address, peers = "[2001:db8:85a3:1234:5678:8a2e:370:7334]", "http://[2001:db8::7334]:2380"
     far = rpc_pb2.Member(
         ID=2, name="n2", clientURLs=[f"http://{address}:2379"], peerURLs=[peers, "http://a:1"]
@@ -257,7 +257,7 @@ def test_what_is_too_long_for_a_line_stands_below_it_whole(capsys, monkeypatch) 
     assert wide.endswith(f"  http://{address}:2379  {peers},http://a:1\n")
 
 
-def test_names_that_would_command_a_terminal_are_text(capsys) -> None:
+def test_control_characters_in_names_are_escaped(capsys) -> None:
     name = "[red]n1[/red]\x1b[2J\n\u202e"
     with posing(Pose(1, name)) as endpoints:
         _, table, _ = status(capsys, endpoints)
@@ -273,7 +273,7 @@ def test_a_member_is_found_by_its_id_however_that_is_written(text: str) -> None:
         assert find_member(parse_endpoints(endpoints), text)[1].ID == 0xAB
 
 
-def test_without_a_majority_nobody_is_told_to_remove_a_member(capsys) -> None:
+def test_removing_a_member_is_not_advised_without_a_quorum(capsys) -> None:
     members = [member(number, f"n{number}", port) for number, port in ((1, 1), (2, 4), (3, 5))]
     with posing(Pose(1, "n1", leader_id=0, members=members)) as endpoints:
         code, _, lines = status(capsys, endpoints)
@@ -283,7 +283,7 @@ def test_without_a_majority_nobody_is_told_to_remove_a_member(capsys) -> None:
 
 
 class Joined(Pose):
-    """Says at first that its newest member has not started yet."""
+    """A fake server whose first response lists its newest member as not started."""
 
     def listed(self, _request: Any, _context: Any) -> rpc_pb2.MemberListResponse:
         *known, newest = self.members
@@ -291,7 +291,7 @@ class Joined(Pose):
         return rpc_pb2.MemberListResponse(members=[*known, shown])
 
 
-def test_a_member_that_begins_to_serve_meanwhile_is_asked_too(capsys) -> None:
+def test_a_member_that_starts_meanwhile_is_queried_too(capsys) -> None:
     with posing(Joined(1, "n1"), Pose(2, "n2"), Pose(3, "n3")) as endpoints:
         code, table, lines = status(capsys, endpoints.partition(",")[0])
     assert (code, lines) == (0, [])
@@ -299,7 +299,7 @@ def test_a_member_that_begins_to_serve_meanwhile_is_asked_too(capsys) -> None:
     assert "not asked" not in table.lower()
 
 
-def test_members_on_different_versions_of_sqlite_are_shown_and_nothing_is_wrong(capsys) -> None:
+def test_different_sqlite_versions_are_shown_but_are_no_problem(capsys) -> None:
     with posing(Pose(1, "n1"), Pose(2, "n2", sqlite="3.51.0"), Pose(3, "n3")) as endpoints:
         code, table, lines = status(capsys, endpoints)
     assert (code, lines) == (0, [])

@@ -1,8 +1,8 @@
-"""What becomes of the values that etcd's users give: taken, taken with a warning, or refused.
+"""Real-world etcd configurations: each value is accepted, accepted with a warning, or refused.
 
-The flags are those of kubeadm, k3s, the charts of Bitnami, etcd's own examples for Docker and its
-sample file, and Debian's /etc/default/etcd. Where a value is refused that etcd 3.5.1 takes, the
-reason says what it would have done.
+The flags come from kubeadm, k3s, Bitnami's charts, etcd's Docker examples and sample file, and
+Debian's /etc/default/etcd. If a value that etcd 3.5.1 accepts is refused, a comment says what etcd
+would have done.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ ETCD = "ETCD_"
 
 
 def given(flags: str) -> dict[str, str]:
-    """Return flags written as on a command line, one a line."""
+    """Parse command-line flags that are written one per line."""
     pairs = (line.strip().removeprefix("--").partition("=") for line in flags.strip().splitlines())
     return {name: value if equals else "true" for name, equals, value in pairs}
 
@@ -120,14 +120,14 @@ EVERYWHERE = {"--advertise-client-urls", "--initial-advertise-peer-urls"}
     [(KUBEADM, set()), (KUBEADM_OF_3_6, set()), (DOCKER, EVERYWHERE)],
     ids=["kubeadm", "kubeadm of 3.6", "docker"],
 )
-def test_a_command_line_for_etcd_is_taken(flags: str, notes: set[str]) -> None:
+def test_a_command_line_for_etcd_is_accepted(flags: str, notes: set[str]) -> None:
     config = load(given(flags), {}, {})
     assert warned(config) == notes
     assert config.member.name in {"node", "s1"}
     assert config.upkeep.compares_at_start is (config.member.name == "node")
 
 
-def test_variables_for_etcd_are_taken() -> None:
+def test_variables_for_etcd_are_accepted() -> None:
     config = load({}, as_variables(BITNAMI) | {"ETCD_ON_K8S": "yes"}, {})
     assert warned(config) == {"ETCD_ON_K8S"}
     assert config.limits.quota_backend_bytes == 8 * 1024**3
@@ -135,7 +135,7 @@ def test_variables_for_etcd_are_taken() -> None:
     assert warned(config) == {"ETCD_LOG_PACKAGE_LEVELS", "ETCD_STRICT_RECONFIG_CHECK"}
 
 
-def test_an_empty_variable_is_as_good_as_none() -> None:
+def test_an_empty_variable_counts_as_unset() -> None:
     names = [name for name in flag_names() if name != "listen-metrics-urls"]
     for prefix in (ETCD, "DQLITE_PY_"):
         assert load({}, {variable(name, prefix): "" for name in names}, {}) == load({}, {}, {})
@@ -236,7 +236,9 @@ tls-max-version: 'TLS1.3'
     ],
     ids=["k3s", "sample"],
 )
-def test_a_settings_file_for_etcd_is_taken(tmp_path: Path, content: str, notes: set[str]) -> None:
+def test_a_settings_file_for_etcd_is_accepted(
+    tmp_path: Path, content: str, notes: set[str]
+) -> None:
     path = tmp_path / "etcd.conf.yml"
     path.write_text(content)
     config = load({}, {}, read_config_file(str(path)))
@@ -267,7 +269,7 @@ def test_a_settings_file_for_etcd_is_taken(tmp_path: Path, content: str, notes: 
         ("listen-client-urls", "http://a:1,http://a:1", "http://a:1"),
     ],
 )
-def test_a_value_that_etcd_takes_is_taken(setting: str, value: str, same: str) -> None:
+def test_a_value_that_etcd_accepts_is_accepted(setting: str, value: str, same: str) -> None:
     assert load({setting: value}, {}, {}) == load({setting: same}, {}, {})
 
 
@@ -284,11 +286,11 @@ def test_a_value_that_etcd_takes_is_taken(setting: str, value: str, same: str) -
         ("disable-log-sampling", "true"),
     ],
 )
-def test_a_value_without_effect_is_warned_of(setting: str, value: str) -> None:
+def test_a_value_without_effect_gets_a_warning(setting: str, value: str) -> None:
     assert warned(load({setting: value}, {}, {})) == {f"--{setting}"}
 
 
-def test_a_member_with_others_must_be_reachable() -> None:
+def test_a_member_with_peers_must_be_reachable() -> None:
     everywhere = {"initial-advertise-peer-urls": "http://0.0.0.0:2380"}
     for others in ({"server": "http://a:2379"}, {"initial-cluster": "a=http://a:1,b=http://b:1"}):
         with pytest.raises(InvalidSetting, match="address"):
@@ -309,13 +311,13 @@ def test_a_member_with_others_must_be_reachable() -> None:
         ("proxy", "on", "there is no proxy"),
     ],
 )
-def test_a_value_that_can_not_be_honoured_is_refused(setting: str, value: str, said: str) -> None:
+def test_an_unsupported_value_is_refused(setting: str, value: str, said: str) -> None:
     with pytest.raises(InvalidSetting, match=said) as refused:
         load({setting: value}, {}, {})
     assert refused.value.setting == setting
 
 
-def test_a_misspelt_variable_is_told_of_with_what_may_be_meant() -> None:
+def test_a_misspelt_variable_gets_a_suggestion() -> None:
     environ = {"ETCD_DATADIR": "/d", "DQLITE_PY_LISTEN_PEER_URL": "x", "DQLITE_PY_ENDPOINTS": "x"}
     notices = {notice.setting: notice.reason for notice in load({}, environ, {}).notices}
     assert notices.keys() == {"ETCD_DATADIR", "DQLITE_PY_LISTEN_PEER_URL"}

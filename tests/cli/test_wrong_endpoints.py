@@ -1,4 +1,4 @@
-"""Whoever mistypes an address hears at once what is tried, and soon what is wrong."""
+"""A wrong address gives a notice immediately, and a diagnosis soon after."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SQL = ["sql", "app", "-c", "SELECT 1"]
 
 
 class Metrics(BaseHTTPRequestHandler):
-    """A port for metrics, which says its version, too."""
+    """A fake metrics port, which also serves /version."""
 
     def do_GET(self) -> None:
         self.send_response(200)
@@ -51,14 +51,14 @@ def saved(tmp_path: Path) -> str:
 
 @pytest.fixture
 def silent() -> Iterator[str]:
-    """A port that is connected to and never answers."""
+    """A port that accepts connections and never responds."""
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
 @pytest.fixture
 def full() -> Iterator[str]:
-    """A port that nobody can connect to, as behind a firewall that drops what comes."""
+    """A port whose connections time out, as behind a firewall that drops packets."""
     with ExitStack() as stack:
         server = stack.enter_context(closing(socket.create_server(("127.0.0.1", 0), backlog=0)))
         address = server.getsockname()
@@ -75,7 +75,7 @@ def complaints(capsys: pytest.CaptureFixture[str]) -> list[str]:
     return printed.err.splitlines()
 
 
-def test_a_port_where_nobody_listens(saved: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_closed_port_is_diagnosed(saved: str, capsys: pytest.CaptureFixture[str]) -> None:
     wrong = f"127.0.0.1:{next(free_ports())}"
     restore = ["snapshot", "restore", saved, "--database=app"]
     for command in (SQL, ["sql", "-c", ".databases"], restore):
@@ -86,7 +86,7 @@ def test_a_port_where_nobody_listens(saved: str, capsys: pytest.CaptureFixture[s
         assert "--endpoints" in reason
 
 
-def test_who_names_the_server_as_an_argument_is_advised_no_flag_for_it(
+def test_a_command_without_the_endpoints_flag_does_not_advise_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     wrong = f"http://127.0.0.1:{next(free_ports())}"
@@ -95,7 +95,7 @@ def test_who_names_the_server_as_an_argument_is_advised_no_flag_for_it(
         assert "--endpoints" not in "".join(complaints(capsys))
 
 
-def test_each_of_several_is_named(full: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_of_several_endpoints_is_named(full: str, capsys: pytest.CaptureFixture[str]) -> None:
     wrong = f"127.0.0.1:{next(free_ports())}"
     assert main([*SQL, "--endpoints", f"{wrong},{full}"]) == 1
     _, reason = complaints(capsys)
@@ -103,7 +103,7 @@ def test_each_of_several_is_named(full: str, capsys: pytest.CaptureFixture[str])
     assert full in reason
 
 
-def test_a_port_for_something_else_is_not_waited_for(
+def test_a_port_of_another_service_fails_without_waiting(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("dqlite_py.cli.waiting.PATIENCE_S", math.inf)
@@ -117,13 +117,15 @@ def test_a_port_for_something_else_is_not_waited_for(
     assert "client port" in reason
 
 
-def test_a_port_that_never_answers(silent: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_port_that_never_responds_is_diagnosed(
+    silent: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main([*SQL, "--endpoints", silent]) == 1
     _, reason = complaints(capsys)
     assert silent in reason
 
 
-def test_who_meets_a_quota_hears_how_to_have_more() -> None:
+def test_a_quota_error_advises_how_to_raise_the_quota() -> None:
     with closing(apsw.Connection(":memory:")) as full:
         full.execute("CREATE TABLE t AS SELECT zeroblob(9000)")
         with pytest.raises(StatementError) as refused:

@@ -1,8 +1,8 @@
-"""A real control plane of Kubernetes on a machine of its own; its nodes are entries only.
+"""A real Kubernetes control plane on its own test machine. Its nodes are API objects only.
 
-``python -m tests.docs.control_plane --pods 2000`` lets it make a Deployment on three members, and
-prints what that took. With ``--kills 28`` it changes size then while one member after the other is
-killed and started again.
+``python -m tests.docs.control_plane --pods 2000`` creates a Deployment on three members, and prints
+the time and resources that it took. With ``--kills 28`` it then scales the Deployment while one
+member after another is killed and restarted.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CONFIG = {
     "users": [{"name": "admin", "user": {"token": "secret"}}],
     "contexts": [{"name": "it", "context": {"cluster": "it", "user": "admin"}}],
 }
-# Typed on 10.0.0.4. The nodes have no kubelet, and would be tainted for it.
+# Runs on 10.0.0.4. The nodes have no kubelet, and would otherwise be tainted for that.
 SCRIPT = f"""
 export PATH={{programs}}:$PATH
 openssl genrsa -out sa.key 2048
@@ -58,10 +58,10 @@ wait
 
 
 def programs(*, build: bool) -> Path:
-    """Return the folder of Kubernetes' programs.
+    """Return the directory with the Kubernetes binaries.
 
-    Raises NotBuilt when they are neither on the path nor in the tests' cache, and may not or can
-    not be installed from conda-forge.
+    Raises NotBuilt if they are neither on the path nor in the test cache, and installing them from
+    conda-forge is not allowed or fails.
     """
     if found := shutil.which("kube-apiserver"):
         return Path(found).parent
@@ -76,7 +76,7 @@ class ControlPlane:
         self._folder = folder
 
     def start(self, apiserver: str) -> None:
-        """Start all; ``apiserver`` is its command, with what it needs to know of its store."""
+        """Start the control plane. ``apiserver`` is the API server's command line."""
         self._machine.die()
         (self._machine.folder / "config").write_text(json.dumps(CONFIG))
         self._machine.serve(SCRIPT.format(programs=self._folder, apiserver=apiserver.strip()))
@@ -85,7 +85,7 @@ class ControlPlane:
         eventually(lambda: '"uid"' in self.ask(account), "the default service account", 60.0)
 
     def ask(self, path: str, body: Any = None) -> str:
-        """Return what the API server answers; ``body`` is sent if there is one."""
+        """Send a request to the API server, with ``body`` if given, and return the response."""
         options = "-H 'Authorization: Bearer secret' -H 'Content-Type: application/json'"
         if body is not None:
             (self._machine.folder / "body").write_text(json.dumps(body))
@@ -93,7 +93,7 @@ class ControlPlane:
         return self._machine.run(f"curl -sk {options} {URL}{path}").stdout
 
     def deploy(self, pods: int, nodes: int) -> None:
-        """Make nodes, and a Deployment of so many pods."""
+        """Create the given number of nodes, and a Deployment with the given number of pods."""
         room = {"cpu": "1000", "memory": "1000Gi", "pods": "100000"}
         status = {"capacity": room, "allocatable": room}
         for number in range(nodes):
@@ -107,7 +107,7 @@ class ControlPlane:
         assert '"uid"' in self.ask("/apis/apps/v1/namespaces/default/deployments", web)
 
     def scale(self, pods: int) -> None:
-        """Give the Deployment another size; asks again until the API server has taken it."""
+        """Scale the Deployment, retrying until the API server accepts the change."""
         options = "-m 10 -X PATCH -H 'Authorization: Bearer secret'"
         options += " -H 'Content-Type: application/merge-patch+json'"
         body = json.dumps({"spec": {"replicas": pods}})
@@ -118,9 +118,9 @@ class ControlPlane:
         )
 
     def running(self) -> int:
-        """Return how many pods of the Deployment have a node, without those that shall end.
+        """Return how many pods of the Deployment are scheduled and not terminating.
 
-        Nobody ends them: their nodes have no kubelet.
+        Terminating pods never disappear, because their nodes have no kubelet.
         """
         pods = json.loads(self.ask("/api/v1/namespaces/default/pods")).get("items", ())
         return sum(
@@ -129,7 +129,7 @@ class ControlPlane:
 
 
 def main() -> None:
-    """Print what a Deployment takes."""
+    """Print the time and resources that a Deployment takes."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--pods", type=int, default=2000)
     parser.add_argument("--nodes", type=int, default=10)
@@ -139,7 +139,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch, Machines(4, Path(scratch)) as machines:
         Typist(machines).found()
         plane = ControlPlane(machines.all[3], folder)
-        # With this variable it ends itself when a cache differs from the store.
+        # With this variable, the API server exits if a cache differs from the store.
         plane.start(f"env KUBE_WATCHCACHE_CONSISTENCY_CHECKER=true kube-apiserver {STORE}")
         began_s = time.monotonic()
         plane.deploy(given.pods, given.nodes)
@@ -154,7 +154,7 @@ def main() -> None:
 
 
 def change_while_one_is_down(plane: ControlPlane, machines: Machines, number: int) -> str:
-    """Kill a member, change the Deployment's size, start the member again; return what it took."""
+    """Kill a member, scale the Deployment and restart the member. Return a line of timings."""
     victim, pods = number % 3, 50 + number * 37 % 100
     machines.all[victim].die()
     began_s = time.monotonic()
@@ -171,7 +171,7 @@ def change_while_one_is_down(plane: ControlPlane, machines: Machines, number: in
 
 
 def plane_and_members(scratch: str) -> list[str]:
-    """Return a line for each process that works in ``scratch``."""
+    """Return a line for each process whose working directory is in ``scratch``."""
     lines = subprocess.run(
         ["ps", "-eo", "pid=,rss=,time=,args="], capture_output=True, text=True, check=True
     ).stdout.splitlines()
@@ -181,7 +181,7 @@ def plane_and_members(scratch: str) -> list[str]:
         try:
             there = str(Path(f"/proc/{pid}/cwd").readlink())
         except OSError:
-            continue  # it has ended
+            continue  # the process has exited
         if there.startswith(scratch) and "bash" not in rest:
             found.append(rest[:80])
     return found

@@ -1,20 +1,20 @@
-"""What a page of the docs tells people to type, run as it stands there, on machines of its own.
+"""Runs the code blocks of a documentation page verbatim, on isolated test machines.
 
-A fence's first word is its language, which is all that a reader sees. The words behind it say where
-and how the block is run:
+The first word of a fence is its language, which is all that a reader sees. Further words say where
+and how the block runs:
 
-- ``n2``: on the machine 10.0.0.2; without such a word on 10.0.0.1. ``n1,n2``: on each, with its own
-  name behind ``--name`` or ``name:``.
-- ``server``: it starts a server, in place of the one that ran there. The next block waits until it
-  is ready, which ``until=TEXT`` knows by other words in its log.
-- ``new-disk``: the machine has lost power and all files before.
-- ``alone``: all other machines have lost power before.
-- ``file=NAME``: it is a file's content, and lies there for the blocks that follow.
-- ``fails``: the exit code is not 0.
-- ``output``: what the block before printed; ``...`` stands for anything.
-- ``needs=PROGRAM``: it is run where this program is installed.
-- ``long``: it is run with ``--long`` only.
-- ``unrun``: not for this machine, such as an installation.
+- ``n2``: on the machine 10.0.0.2; the default is 10.0.0.1. ``n1,n2``: on each, with that machine's
+  name after ``--name`` or ``name:``.
+- ``server``: the block starts a server, replacing any that ran there. The next block waits until it
+  is ready. ``until=TEXT`` waits for that text in its log instead.
+- ``new-disk``: first, the machine loses power and all its files.
+- ``alone``: first, all other machines lose power.
+- ``file=NAME``: the block is the content of a file, which later blocks can use.
+- ``fails``: the exit code must not be 0.
+- ``output``: the expected output of the previous block; ``...`` matches anything.
+- ``needs=PROGRAM``: the block runs only if this program is installed.
+- ``long``: the block runs only with ``--long``.
+- ``unrun``: the block never runs, for example because it installs software.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ RUN = {
 
 @dataclass(frozen=True)
 class Block:
-    """One fence of a page."""
+    """One fenced code block of a page."""
 
     place: str
     language: str
@@ -56,14 +56,14 @@ class Block:
 
     @property
     def machines(self) -> list[int]:
-        """Return the numbers of the machines that it is for."""
+        """Return the numbers of the machines on which the block runs."""
         for word in self.words:
             if re.fullmatch(r"n\d(,n\d)*", word):
                 return [int(name[1:]) for name in word.split(",")]
         return [1]
 
     def text_for(self, number: int) -> str:
-        """Return what is typed on a machine."""
+        """Return the block's text, adapted to the machine with this number."""
         several = len(self.machines) > 1
         return OWN_NAME.sub(rf"\g<1>n{number}", self.text) if several else self.text
 
@@ -75,7 +75,7 @@ class Block:
 
 
 def blocks(page: Path) -> list[Block]:
-    """Return the fences of a page, in order."""
+    """Return the code blocks of a page, in order."""
     text = page.read_text()
     found = []
     for fence in FENCE.finditer(text):
@@ -86,30 +86,30 @@ def blocks(page: Path) -> list[Block]:
 
 
 def member_command(number: int) -> str:
-    """Return what start.md starts its server of this number with."""
+    """Return the command with which start.md starts the server with this number."""
     start = next(block for block in blocks(DOCS / "start.md") if len(block.machines) == 3)
     return start.text_for(number)
 
 
 @dataclass
 class Typist:
-    """Somebody who types what pages say."""
+    """Runs the code blocks of pages as a reader would type them."""
 
     machines: Machines
-    has_time: bool = False  # for what takes long
+    has_time: bool = False  # whether ``long`` blocks run
     starting: list[tuple[Machine, bytes]] = field(default_factory=list)
     printed: str = ""
-    passed_over: bool = False  # the last block, and so what it prints
+    passed_over: bool = False  # the last block was skipped, so its output block is too
 
     def found(self) -> None:
-        """Start the three servers of start.md, with which most pages go on."""
+        """Start the three servers of start.md, which most pages assume."""
         for number, machine in enumerate(self.machines.all[:3], 1):
             machine.serve(member_command(number))
             self.starting.append((machine, READY_TEXT))
         self._ready()
 
     def follow(self, page: Path) -> None:
-        """Run every block; raise AssertionError that names the first that fails."""
+        """Run every block. Raises an AssertionError that names the first block that fails."""
         for block in blocks(page):
             if "unrun" not in block.words:
                 self.type(block)

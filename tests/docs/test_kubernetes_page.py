@@ -17,7 +17,7 @@ from tests.kit.machines import Machines
 from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.requirements import requires
 
-# What k3s hands on to kube-apiserver when its datastore is an etcd.
+# The flags that k3s passes to kube-apiserver when its datastore is etcd.
 K3S = {
     "--datastore-endpoint": "--etcd-servers",
     "--datastore-cafile": "--etcd-cafile",
@@ -40,7 +40,7 @@ def block(words: str) -> Block:
 
 
 def certify(machines: Machines) -> None:
-    """Make the certificates of certificates.md, and bring each machine its files."""
+    """Create the certificates of certificates.md, and copy each machine's files to it."""
     first = machines.all[0]
     make = next(one for one in blocks(DOCS / "certificates.md") if "openssl req -x509" in one.text)
     assert first.run(make.text).returncode == 0
@@ -51,7 +51,7 @@ def certify(machines: Machines) -> None:
 
 
 def take_manifests(plane: ControlPlane) -> None:
-    """Let the API server say what it would make of the manifests of this project."""
+    """Have the API server validate this project's manifests in a dry run."""
     for name in ("statefulset.yaml", "static-pod.yaml"):
         for one in yaml.safe_load_all((REPOSITORY / "deploy" / name).read_text()):
             group = f"apis/{one['apiVersion']}" if "/" in one["apiVersion"] else "api/v1"
@@ -63,7 +63,7 @@ def take_manifests(plane: ControlPlane) -> None:
 
 
 @pytest.mark.process
-def test_a_control_plane_lives_on_it(folder: Path, tmp_path: Path) -> None:
+def test_a_control_plane_runs_on_the_cluster(folder: Path, tmp_path: Path) -> None:
     requires(*PAGE_REQUIREMENTS)
     with Machines(4, tmp_path) as machines:
         certify(machines)
@@ -89,7 +89,7 @@ def test_a_control_plane_lives_on_it(folder: Path, tmp_path: Path) -> None:
         assert plane.running() == PODS
 
 
-def test_kubeadm_takes_the_configuration(folder: Path, tmp_path: Path) -> None:
+def test_kubeadm_accepts_the_configuration(folder: Path, tmp_path: Path) -> None:
     config = tmp_path / "config.yml"
     config.write_text(block("ClusterConfiguration").text)
     command = [folder / "kubeadm", "config", "validate", f"--config={config}"]

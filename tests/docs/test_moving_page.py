@@ -1,4 +1,4 @@
-"""docs/moving.md, with what a k3s has written and with a running etcd."""
+"""docs/moving.md, run with a k3s database and with a running etcd."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_everything_moves_as_the_page_says(tmp_path: Path) -> None:
         asked = "etcdctl --endpoints 10.0.0.2:2379 get /registry/ --prefix --count-only -w fields"
         done = machines.all[1].run(asked)
         assert f'"Count" : {live}' in done.stdout, done
-        # The package's own etcdutl on the path can not be started; its binary can.
+        # The package's etcdutl wrapper on the path does not start, but its binary does.
         (restore,) = (one for one in blocks(DOCS / "moving.md") if one.text.startswith("etcdutl"))
         done = machines.all[0].run(restore.text.replace("etcdutl", etcd_binary("etcdutl"), 1))
         assert done.returncode == 0, done

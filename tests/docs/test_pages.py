@@ -1,4 +1,4 @@
-"""What the docs tell people to type, typed."""
+"""The code blocks of the documentation run as written, and its links resolve."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.kit.requirements import require_program, requires
 
 MACHINES = 4
 DEBIAN_PACKAGES = {"age-keygen": "age", "go": "golang", "java": "default-jdk", "node": "nodejs"}
-# Pages with a test of their own, which knows what to make of their commands.
+# Pages that have their own test module, because their commands need special setup.
 ELSEWHERE = {
     "certificates.md",
     "django.md",
@@ -79,19 +79,19 @@ def test_an_optional_block_has_its_program(block: Block) -> None:
     require_program(name, DEBIAN_PACKAGES.get(name, name))
 
 
-def test_the_page_of_settings_names_flags_that_there_are() -> None:
+def test_the_settings_page_names_only_existing_flags() -> None:
     named = re.findall(r"`--([a-z-]+)", (DOCS / "settings.md").read_text())
     assert named
     assert {*named} <= {"check-config", "config-file", *flag_names()}
 
 
 def anchors(page: Path) -> set[str]:
-    """Return what the headings of a page are called behind `#`."""
+    """Return the link anchors of a page's headings."""
     headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", one.lower()).replace(" ", "-") for one in headings}
 
 
-def test_no_link_leads_nowhere() -> None:
+def test_no_link_is_broken() -> None:
     folders = ("docs", "dqlite_py", "tests", "bench", "jepsen")
     pages = [*REPOSITORY.glob("*.md")]
     pages += [page for folder in folders for page in (REPOSITORY / folder).rglob("*.md")]

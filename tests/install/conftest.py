@@ -1,4 +1,4 @@
-"""What tests of an installation share."""
+"""Fixtures shared by the installation tests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def may_build(request: pytest.FixtureRequest) -> bool:
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Iterator[Root]:
-    """One machine that runs systemd, and has no packages to install from."""
+    """One machine that runs systemd and has no package source."""
     requires(*SYSTEMD_MACHINES)
     with booted(1, tmp_path) as (root,):
         yield root

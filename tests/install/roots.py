@@ -1,4 +1,4 @@
-"""Machines on which a program can be installed: each has an address, a name and files of its own.
+"""Test machines for installations, each with its own address, host name and root directory.
 
 A machine's root is a directory of the test. It sees the programs of the real machine read-only, so
 an installation writes nowhere else. Each machine runs the real systemd as a user manager in its own
@@ -45,7 +45,7 @@ SYSTEMD = Path("/lib/systemd/systemd")
 # Where the machines see the Python of the tests. A home would be hidden by the sandbox.
 PYTHON = "/usr" if sys.base_prefix == "/usr" else "/srv/python"
 VERSION = "{}.{}".format(*sys.version_info)
-# There is no journal, and services do not inherit what makes the user manager a system's.
+# There is no journal, and services must not inherit the variables that disguise the user manager.
 EVERY_SERVICE = """\
 [Service]
 StandardOutput=append:/var/log/units/%n.log
@@ -141,7 +141,7 @@ def wheel_of_checkout(packages: Path, folder: Path) -> str:
 
 
 class Root:
-    """One machine with its root; ``run`` is what somebody types there as root."""
+    """One test machine with its own root directory. ``run`` executes commands on it as root."""
 
     def __init__(
         self, machine: Machine, name: str, packages: Path | None = None, source: str = ""
@@ -255,27 +255,27 @@ class Root:
         (self.path / "var/lib/log").symlink_to("/var/log")  # LogsDirectory= of a user manager
 
     def run(self, text: str) -> subprocess.CompletedProcess[str]:
-        """Run commands as typed, in the folder of the checkout, to their end."""
+        """Run shell commands to completion, in the directory of the checkout."""
         return self._machine.run(text, INSTALL_TIMEOUT_S)
 
     def serve(self, text: str) -> None:
-        """Start a server as typed; it ends with the machine."""
+        """Start a server command in the background. It runs until the machine stops."""
         self._machine.serve(text)
 
     def done(self, text: str) -> str:
-        """Run commands that succeed, and return what they print."""
+        """Run shell commands, assert that they succeed, and return their output."""
         done = self.run(text)
         assert done.returncode == 0, f"{text}\n{done.stdout}{done.stderr}{self.logs()}"
         return done.stdout
 
     def logs(self) -> str:
-        """Return the end of what the services have said."""
+        """Return the end of the services' logs."""
         files = sorted((self.path / "var/log/units").glob("*.log"))
         return "".join(f"--- {one.name}\n{one.read_text()[-3000:]}" for one in files)
 
     @property
     def program(self) -> Path:
-        """Return where an installation has its program."""
+        """Return the directory in which the program is installed."""
         return self.path / "opt" / "dqlite-py"
 
     @property
@@ -292,7 +292,7 @@ class Root:
         (self.program / "bin/dqlite-py").chmod(0o755)
 
     def install(self, words: str) -> subprocess.CompletedProcess[str]:
-        """Run install.sh with these words for the program of ``link_program``."""
+        """Run install.sh with these arguments, for the program from ``link_program``."""
         if not self.program.exists():
             self.link_program()
         return self.run(f"{INSTALL} {words}")
@@ -316,19 +316,19 @@ class Root:
         eventually(lambda: self.state() == "active", "the service is ready", BOOT_TIMEOUT_S)
 
     def take_program(self) -> None:
-        """Have the program that an earlier installation left, so that the next one is an upgrade.
+        """Copy in the program that an earlier test installed, so that installing is an upgrade.
 
-        pip takes a minute for everything that is needed, and the same for each machine.
+        A full installation takes pip a minute on each machine.
         """
         if self._kept.exists() and not self.program.exists():
             shutil.copytree(self._kept, self.program, symlinks=True)
 
     def keep_program(self) -> None:
-        """Leave what was installed here for other machines, unless there is one."""
+        """Cache the installed program for other machines, unless one is cached already."""
         if self.program.exists() and not self._kept.exists():
             scratch = tempfile.mkdtemp(prefix="building-", dir=cache())
             shutil.copytree(self.program, scratch, symlinks=True, dirs_exist_ok=True)
-            with suppress(OSError):  # another test run has left it meanwhile
+            with suppress(OSError):  # another test run has cached it meanwhile
                 Path(scratch).rename(self._kept)
             shutil.rmtree(scratch, ignore_errors=True)
 
@@ -354,9 +354,9 @@ def _end(boot: subprocess.Popen[bytes], group: Path) -> None:
 
 @contextmanager
 def roots(count: int, folder: Path) -> Iterator[list[Root]]:
-    """Give machines ``n1``, ``n2`` and so on, at 10.0.0.1 and on; raises NotBuilt.
+    """Yield machines ``n1``, ``n2`` and so on, at 10.0.0.1 and up. Raises NotBuilt.
 
-    The first one installs from the checkout, the others from a wheel of it, which is quicker.
+    The first installs from the checkout, and the others from a wheel of it, which is faster.
     """
     packages = wheels()
     own = wheel_of_checkout(packages, folder / "own")
@@ -368,7 +368,7 @@ def roots(count: int, folder: Path) -> Iterator[list[Root]]:
 def booted(
     count: int, folder: Path, packages: Path | None = None, wheel: str = ""
 ) -> Iterator[list[Root]]:
-    """Give running machines, on which pip finds ``packages`` only."""
+    """Yield booted machines on which pip finds only ``packages``."""
     with Machines(count, folder) as machines, ExitStack() as running:
         found = []
         for number, machine in enumerate(machines.all, 1):

@@ -23,14 +23,14 @@ Instruction = tuple[str, str]
 
 
 def instructions() -> list[Instruction]:
-    """Return what the file says, each instruction as its word and the rest."""
+    """Return the Containerfile's instructions, each as its keyword and its arguments."""
     text = (REPOSITORY / "deploy" / "Containerfile").read_text()
     lines = re.sub(r"\\\n\s*", "", re.sub(r"^#.*\n", "", text, flags=re.MULTILINE)).splitlines()
     return [(word, rest) for word, _, rest in (line.partition(" ") for line in lines if line)]
 
 
 class Image:
-    """What is being built on one root."""
+    """A container image that is being built on one test machine."""
 
     def __init__(self, root: Root) -> None:
         self.root = root
@@ -40,7 +40,7 @@ class Image:
         self.command: list[str] = []
 
     def line(self, words: str) -> str:
-        """Return what is typed to run ``words`` as this image has them run."""
+        """Return the shell line that runs ``words`` as this image would run them."""
         path = f"PATH={PYTHON}/bin:/usr/bin:/bin; "
         variables = "".join(f"export {name}={value}; " for name, value in self.environment.items())
         user, group = self.user.split(":")
@@ -93,7 +93,7 @@ def _copy(words: list[str], stages: dict[str, Image], image: Image, context: Pat
 
 @pytest.mark.long
 @pytest.mark.process
-@pytest.mark.timeout(1200)  # pip takes its time
+@pytest.mark.timeout(1200)  # pip is slow
 def test_the_image_serves_as_its_own_user(tmp_path: Path) -> None:
     requires(*SYSTEMD_MACHINES)
     packages = wheels()

@@ -1,4 +1,4 @@
-"""install.sh: what it refuses, what it would do, and a service from its beginning to its end."""
+"""install.sh: its errors, its dry runs, and a service from installation to removal."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ case $* in *realpath*) echo "$0" ;; *) exec {python} "$@" ;; esac
 
 
 def install(*words: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Return what the script says that it would do."""
+    """Run the script as a dry run, and return the result."""
     path = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
     return subprocess.run(
         ["sh", str(SCRIPT), "--dry-run", *words],
@@ -79,7 +79,7 @@ def test_shellcheck_finds_no_fault(script: str) -> None:
     assert (done.returncode, done.stdout) == (0, "")
 
 
-def test_making_one_file_says_each_step_before_it_begins(tmp_path: Path) -> None:
+def test_the_single_file_build_announces_each_step(tmp_path: Path) -> None:
     done = subprocess.run(
         ["sh", "onefile/build.sh", sys.executable, "x86_64", str(tmp_path)],
         cwd=REPOSITORY,
@@ -118,7 +118,7 @@ def test_making_one_file_says_each_step_before_it_begins(tmp_path: Path) -> None
         ((*FIRST, "--election-timeout", "3"), "--election-timeout: 3 must be between"),
     ],
 )
-def test_what_can_not_be_is_refused_in_one_line(words: tuple[str, ...], text: str) -> None:
+def test_invalid_arguments_are_refused_in_one_line(words: tuple[str, ...], text: str) -> None:
     done = install(*words)
     assert (done.returncode, done.stdout) == (1, "")
     assert re.fullmatch("install.sh: .*\n", done.stderr)
@@ -134,7 +134,7 @@ def test_what_can_not_be_is_refused_in_one_line(words: tuple[str, ...], text: st
         "--listen-metrics-urls=",
     ],
 )
-def test_urls_in_every_form_that_the_server_takes(urls: str) -> None:
+def test_every_url_form_of_the_server_is_accepted(urls: str) -> None:
     role = "--token=x" if urls.startswith("--server") else "--cluster-init"
     assert urls in command(role, "--address=10.0.0.1", urls)
 
@@ -192,7 +192,7 @@ def test_systemd_finds_no_fault_with_the_unit(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_the_server_gets_words_as_they_were_given() -> None:
+def test_arguments_reach_the_server_unchanged() -> None:
     odd = 'a b$c%d"e\\f'
     assert f"--name={odd}" in command(*FIRST, "--name", odd)
 
@@ -206,10 +206,10 @@ def test_variables_do_what_k3s_users_expect() -> None:
     )
     schedule = "--snapshot-schedule=0 */12 * * *"
     assert {"--server=https://10.0.0.1:2379", "--log-level=debug", schedule} <= {*found}
-    assert not any("secret" in word for word in found)  # everybody may read a command line
+    assert not any("secret" in word for word in found)  # every user can read a command line
 
 
-def test_the_program_is_told_of_one_token_only(tmp_path: Path) -> None:
+def test_the_program_gets_only_one_token(tmp_path: Path) -> None:
     python = tmp_path / "python"
     only_without = '[ -z "${DQLITE_PY_TOKEN-}${DQLITE_PY_TOKEN_FILE-}" ] && exec'
     python.write_text(f'#!/bin/sh\n{only_without} {sys.executable} "$@"\n')
@@ -219,7 +219,7 @@ def test_the_program_is_told_of_one_token_only(tmp_path: Path) -> None:
         assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_flags_of_ones_own_take_the_place_of_the_scripts() -> None:
+def test_user_flags_override_the_scripts_defaults() -> None:
     own = ["--cert-file=/x/a.crt", "--key-file=/x/a.key", "--listen-peer-urls=http://10.0.0.1:9"]
     found = command(*FIRST, *own)
     assert {*own, "--listen-client-urls=https://0.0.0.0:2379"} <= {*found}
@@ -232,12 +232,13 @@ def test_a_witness_becomes_a_service_without_clients() -> None:
     assert {"--witness", "--initial-advertise-peer-urls=https://10.0.0.3:2380"} <= {*found}
     assert not any("client-urls" in word for word in found)
     said = install(*words).stdout
-    assert "DQLITE_PY_ENDPOINTS-https://10.0.0.1:2379}" in said  # `dqlite-py status` asks a server
+    # `dqlite-py status` queries a server.
+    assert "DQLITE_PY_ENDPOINTS-https://10.0.0.1:2379}" in said
     assert "http://localhost:2381/health" in said
     assert "Clients use" not in said
 
 
-def test_a_program_that_was_there_serves_from_a_home_and_outlives_the_service() -> None:
+def test_an_existing_program_runs_from_a_home_directory_and_survives_the_uninstall() -> None:
     for program, protects in ((f"{HOME}/ann/venv", "read-only"), ("/opt/dqlite-py", "yes")):
         done = install(*FIRST, INSTALL_DQLITE_PY_PROGRAM=program)
         assert (done.returncode, done.stderr) == (0, "")
@@ -246,13 +247,13 @@ def test_a_program_that_was_there_serves_from_a_home_and_outlives_the_service() 
         assert (f'\n    rm -rf "{program}"\n' in done.stdout) == (protects == "yes")
 
 
-def test_without_tls_there_is_none() -> None:
+def test_tls_can_be_disabled() -> None:
     found = command(*FIRST, "--listen-client-urls", "http://10.0.0.1:2379")
     assert "--listen-peer-urls=http://0.0.0.0:2380" in found
     assert not any("https:" in word or ".crt" in word for word in found)
 
 
-def test_what_lies_in_the_current_folder_is_not_run(
+def test_modules_in_the_current_directory_are_not_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "venv.py").write_text("raise SystemExit(1)")
@@ -261,7 +262,7 @@ def test_what_lies_in_the_current_folder_is_not_run(
 
 
 @pytest.mark.process
-def test_the_command_of_the_unit_founds_a_cluster_and_says_so(tmp_path: Path) -> None:
+def test_the_units_command_bootstraps_a_cluster_and_notifies_systemd(tmp_path: Path) -> None:
     network = "127.{}.{}.".format(*Random().sample(range(1, 255), 2))
     names = {f"n{number}": f"{network}{number}" for number in (1, 2, 3)}
     everybody = ",".join(f"{name}=http://{host}:2380" for name, host in names.items())
@@ -299,7 +300,7 @@ def machines(tmp_path: Path) -> Iterator[list[Root]]:
         yield found
 
 
-# Stands for the one that `make dist` makes: its Python knows the program.
+# A stand-in for the output of `make dist`, whose Python can import the program.
 ONE_FILE = """# dqlite-py with a Python of its own
 mkdir $DQLITE_PY_UNPACK/bin
 cat >$DQLITE_PY_UNPACK/bin/python <<'END'
@@ -312,7 +313,7 @@ chmod +x $DQLITE_PY_UNPACK/bin/python
 
 
 @pytest.mark.process
-def test_flags_are_judged_before_anything_is_installed(machine: Root) -> None:
+def test_flags_are_validated_before_anything_is_installed(machine: Root) -> None:
     wheel = Path(wheel_of_checkout(build_tools(), machine.path / "own")).name
     (machine.path / "tmp" / "file").write_text(ONE_FILE)
     machine.done("git config --global safe.directory '*'")
@@ -325,7 +326,7 @@ def test_flags_are_judged_before_anything_is_installed(machine: Root) -> None:
 
 
 @pytest.mark.process
-@pytest.mark.timeout(1200)  # pip takes its time
+@pytest.mark.timeout(1200)  # pip is slow
 @pytest.mark.long
 def test_a_service_from_its_installation_to_its_removal(machines: list[Root]) -> None:
     first, second = machines
@@ -362,7 +363,8 @@ def test_a_snapshot_waits_for_the_first_start(machines: list[Root]) -> None:
     with closing(KineWriter(machine.path / "tmp" / "state.db", seed=5)) as writer:
         writer.play(50)
         live = sum(row[0].startswith("/registry/") for row in listed(writer.connection, 50))
-    machine.done("python3 -m venv --without-pip /opt/dqlite-py")  # and the power goes
+    # An installation that lost power here.
+    machine.done("python3 -m venv --without-pip /opt/dqlite-py")
     assert "-m venv --clear" in machine.done("sh install.sh --dry-run --cluster-init")
     machine.done("rm -r /opt/dqlite-py")
     machine.take_program()
@@ -401,7 +403,7 @@ def test_a_source_may_be_anywhere(source: str, package: str) -> None:
     assert f" dqlite_py[speed] @ {package}\n" in done.stdout
 
 
-def test_without_systemd_it_says_what_to_run(tmp_path: Path) -> None:
+def test_without_systemd_the_script_prints_the_command_to_run(tmp_path: Path) -> None:
     for name in ("basename", "cat", "dirname", "grep", "head", "id", "sed", "sh", "tr", "uname"):
         found = shutil.which(name)
         assert found is not None
@@ -413,8 +415,8 @@ def test_without_systemd_it_says_what_to_run(tmp_path: Path) -> None:
     assert "systemctl" not in re.sub("^    .*$", "", done.stdout, flags=re.MULTILINE)
 
 
-def test_make_tells_what_a_python_without_venv_lacks_and_makes_nothing(tmp_path: Path) -> None:
-    (tmp_path / "ensurepip.py").write_text("raise ImportError")  # as Debian has it at first
+def test_make_reports_a_python_without_venv_and_creates_nothing(tmp_path: Path) -> None:
+    (tmp_path / "ensurepip.py").write_text("raise ImportError")  # as on a fresh Debian
     done = subprocess.run(
         ["make", f"VENV={tmp_path}/venv", "demo"],
         cwd=REPOSITORY,

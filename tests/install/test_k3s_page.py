@@ -1,4 +1,4 @@
-"""docs/k3s.md, typed on machines of their own, and what k3s then asks of its datastore."""
+"""docs/k3s.md, run on test machines, followed by the calls that k3s makes to its datastore."""
 
 from __future__ import annotations
 
@@ -22,18 +22,19 @@ from tests.kit.requirements import requires
 from tests.kit.toolchains import go_program
 from tests.transfer.kine_writer import KineWriter, listed
 
-pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(1200)]  # pip's time
+pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(1200)]  # pip is slow
 
 PAGE = DOCS / "k3s.md"
 ROWS = 500
 CONFIG = "/etc/rancher/k3s/config.yaml"
 STATE_DB = "var/lib/rancher/k3s/server/db/state.db"
 K3S_DATA = "var/lib/rancher/k3s/server"
-K3S_TAGS = "netcgo,osusergo,providerless,urfave_cli_no_docs,sqlite_omit_load_extension"  # its own
-# Its whole server, without the other programs that its binary carries.
+# k3s's build tags.
+K3S_TAGS = "netcgo,osusergo,providerless,urfave_cli_no_docs,sqlite_omit_load_extension"
+# For the full k3s server, without the other programs in its binary.
 SERVER_TAGS = f"{K3S_TAGS},no_btrfs,no_stage"
 FAILOVER_S = 60.0
-# As k3s's own, for a machine that runs no containers.
+# Like k3s's own unit, for a machine that runs no containers.
 UNIT = """\
 [Service]
 Type=notify
@@ -51,7 +52,7 @@ def machines(tmp_path: Path) -> Iterator[list[Root]]:
 
 
 def type_block(block: Block, machines: list[Root]) -> None:
-    """Run a block on its machines, with the token that the first one has by then."""
+    """Run a block on its machines, with the first machine's current token."""
     for number in block.machines:
         machine, text = machines[number - 1], block.text
         if "new-disk" in block.words:
@@ -64,7 +65,7 @@ def type_block(block: Block, machines: list[Root]) -> None:
 
 
 def members(machine: Root) -> dict[str, dict[str, Any]]:
-    """Return the rows of ``dqlite-py status`` by the names of the servers; nothing is wrong."""
+    """Return the rows of ``dqlite-py status`` by server name; the cluster must be healthy."""
     rows = json.loads(machine.done("dqlite-py status --cluster -o json"))
     return {row["name"]: row for row in rows}
 
@@ -128,7 +129,7 @@ def test_k3s_calls_survive_the_loss_of_the_leader(machines: list[Root], may_buil
 
     with ThreadPoolExecutor(1) as thread:
         calling = thread.submit(asking.run, f"k3s-calls {flags} </run/until >/run/printed")
-        with until.open("w"):  # the program goes on until this is closed
+        with until.open("w"):  # the program runs until this is closed
             eventually(lambda: calling.done() or lines() > 1, "k3s writes", FAILOVER_S)
             lost.kill("dqlite-py.service")
             before = lines()
@@ -152,19 +153,20 @@ def test_k3s_servers_share_their_bootstrap_data(machines: list[Root], may_build:
     authorities = set()
     for machine in machines:
         shutil.copy(program, machine.path / "local" / "k3s-start")
-        machine.done("ip route replace default via 10.0.0.250")  # k3s wants one, wherever it leads
+        # k3s needs a default route; nothing is there.
+        machine.done("ip route replace default via 10.0.0.250")
         machine.done(f"k3s-start {flags} --token=K3S_TOKEN --data-dir=/{K3S_DATA}")
         files = sorted((machine.path / K3S_DATA / "tls").glob("*-ca.*"))
         assert files
         authorities.add(b"".join(file.read_bytes() for file in files))
-    assert len(authorities) == 1  # the second one has those of the first, from the datastore
+    assert len(authorities) == 1  # the second server read the first one's CAs from the datastore
     refused = machines[0].run(f"k3s-start {flags} --token=another --data-dir=/tmp/other")
     assert "encrypted with different token" in refused.stderr
 
 
-@pytest.mark.timeout(5400)  # whoever builds it waits for that
-def test_whole_servers_of_k3s_go_on_without_the_leader(tmp_path: Path, may_build: bool) -> None:
-    """Two of them serve Kubernetes on the settings of the page, while datastores lose power."""
+@pytest.mark.timeout(5400)  # k3s may have to be built
+def test_full_k3s_servers_survive_the_loss_of_the_leader(tmp_path: Path, may_build: bool) -> None:
+    """Two k3s servers serve Kubernetes with the page's settings while datastores lose power."""
     requires(*SYSTEMD_MACHINES)
     program = go_program("k3s_start", "./server", build=may_build, tags=SERVER_TAGS)
     with roots(3, tmp_path) as machines:
@@ -173,13 +175,14 @@ def test_whole_servers_of_k3s_go_on_without_the_leader(tmp_path: Path, may_build
 
 
 def kubernetes_goes_on(machines: list[Root], program: Path) -> None:
-    """Write through both API servers before and after a loss; each has everything in the end."""
+    """Write through both API servers before and after a failure; both must see every write."""
     *serving, _ = machines
     for machine in serving:
         shutil.copy(program, machine.path / "local" / "k3s")
         (machine.path / "local" / "kubectl").symlink_to("k3s")
         (machine.path / "etc/systemd/system/k3s.service").write_text(UNIT)
-        machine.done("ip route replace default via 10.0.0.250")  # k3s wants one, wherever it leads
+        # k3s needs a default route; nothing is there.
+        machine.done("ip route replace default via 10.0.0.250")
         machine.done("systemctl start k3s")
 
     def write(numbers: range) -> None:

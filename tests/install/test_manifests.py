@@ -1,6 +1,6 @@
-"""The pods of ``deploy/``: their commands, run as kubelets would, are members of one cluster.
+"""The manifests in ``deploy/``: their commands, run as a kubelet would, form one cluster.
 
-That an API server takes the manifests is tested with docs/kubernetes.md.
+The test of docs/kubernetes.md checks that an API server accepts the manifests.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ READY_TIMEOUT_S = 120.0
 
 
 def spec_of(file: str, kind: str) -> Any:
-    """Return what the one object of this kind in a file is to be."""
+    """Return the spec of the only object of this kind in a manifest file."""
     objects = yaml.safe_load_all((DEPLOY / file).read_text())
     (found,) = (one["spec"] for one in objects if one["kind"] == kind)
     return found
@@ -43,7 +43,7 @@ class Pod:
         self._ports = {one["name"]: one["containerPort"] for one in container.get("ports", ())}
 
     def start(self, there: Mapping[str, str]) -> None:
-        """Start its command, where ``there`` says what stands for what a kubelet gives it."""
+        """Start the container's command. ``there`` has substitutes for what a kubelet provides."""
         line = shlex.join(["dqlite-py", *self._container["args"]])
         for name, here in there.items():
             assert name in line
@@ -51,7 +51,7 @@ class Pod:
         self._machine.serve(f"exec {line}")
 
     def is_well(self) -> bool:
-        """Tell whether all its probes succeed."""
+        """Return whether all of the container's probes succeed."""
         probes = [probe for name, probe in self._container.items() if name.endswith("Probe")]
         assert len(probes) == 3
         urls = [self._url(**probe["httpGet"]) for probe in probes]
@@ -61,7 +61,7 @@ class Pod:
         return f"http://{host or self._address}:{self._ports.get(str(port), port)}{path}"
 
 
-def test_the_images_own_command_is_in_order(
+def test_the_images_default_command_is_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -72,7 +72,7 @@ def test_the_images_own_command_is_in_order(
 
 
 def of_the_set(folder: Path, number: int) -> dict[str, str]:
-    """Return what a pod of the StatefulSet finds: its secret, its name, and the others' hosts."""
+    """Return the substitutes for a StatefulSet pod: its secret, its name and its peers' hosts."""
     hosts = {
         f"dqlite-py-{other}.dqlite-py-members": f"10.0.0.{other + 1}" for other in range(MEMBERS)
     }
@@ -80,13 +80,13 @@ def of_the_set(folder: Path, number: int) -> dict[str, str]:
 
 
 def of_a_machine(folder: Path, number: int) -> dict[str, str]:
-    """Return what stands on a machine of the control plane, and its own name."""
+    """Return the substitutes for a static pod: the machine's files and its name."""
     return {"/etc/dqlite-py": str(folder), "--name=n1": f"--name=n{number + 1}"}
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("file", ["statefulset.yaml", "static-pod.yaml"])
-def test_the_pods_are_a_cluster(file: str, tmp_path: Path) -> None:
+def test_the_pods_form_a_cluster(file: str, tmp_path: Path) -> None:
     requires(*PAGE_REQUIREMENTS)
     if file == "static-pod.yaml":
         spec, given = spec_of(file, "Pod"), of_a_machine

@@ -1,4 +1,4 @@
-"""The program in one file, on machines that have a shell, tar and gzip, and no Python."""
+"""The single-file build, on machines that have a shell, tar and gzip, but no Python."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.kit.requirements import NETWORK_NAMESPACES, Requirement, require_prog
 
 PROGRAMS = ["cat", "grep", "gzip", "ls", "mkdir", "mv", "rm", "sh", "sync", "tail", "tar"]
 BUILD_TIMEOUT_S = 1800.0
-START_TIMEOUT_S = 300.0  # the first one unpacks
+START_TIMEOUT_S = 300.0  # the first start unpacks the file
 BINFMT = Path("/proc/sys/fs/binfmt_misc")
 EMULATED = {"x86_64": "x86_64", "aarch64": "aarch64", "armv7l": "arm"}  # as QEMU names them
 
 
 def bare_root(folder: Path, program: Path) -> None:
-    """Make the root of a machine that has ``program`` and what every Linux has."""
+    """Create a root directory with ``program`` and only the tools that every Linux has."""
     for name in ("proc", "dev", "tmp", "root", "bin"):
         (folder / name).mkdir(parents=True)
     for name in PROGRAMS:
@@ -39,7 +39,7 @@ def bare_root(folder: Path, program: Path) -> None:
 
 
 def inside(machine: Machine, words: str) -> str:
-    """Return what is typed on a machine to run ``./dqlite-py`` with these words there."""
+    """Return the shell line that runs ``./dqlite-py`` with these arguments in a machine's root."""
     root = machine.folder / "root"
     mounted = f"mount -t proc proc {root}/proc && mount --bind /dev {root}/dev"
     environment = "env -i HOME=/root PATH=/bin"
@@ -47,7 +47,7 @@ def inside(machine: Machine, words: str) -> str:
 
 
 def why_not_run(machine: str) -> str:
-    """Return why this machine can not run programs made for another one; "" if it can."""
+    """Return why this host cannot run programs for the architecture ``machine``; "" if it can."""
     if machine == platform.machine():
         return ""
     emulator = BINFMT / f"qemu-{EMULATED[machine]}"
@@ -58,7 +58,7 @@ def why_not_run(machine: str) -> str:
 
 @pytest.fixture(scope="module", params=["x86_64", "aarch64", "armv7l"])
 def program(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Build the file for a machine."""
+    """Build the single file for an architecture."""
     machine = request.param
     requires(Requirement(f"qemu-{machine}", lambda: why_not_run(machine)))
     require_program("apt-get", "apt")  # the build downloads Debian's Python with it
@@ -99,7 +99,7 @@ def test_servers_and_sql_on_machines_without_python(program: Path, tmp_path: Pat
 
 @pytest.mark.long
 @pytest.mark.process
-def test_it_becomes_a_service_where_there_is_no_python(program: Path, tmp_path: Path) -> None:
+def test_the_single_file_installs_a_service_without_python(program: Path, tmp_path: Path) -> None:
     requires(*SYSTEMD_MACHINES)
     with roots(1, tmp_path) as (machine,):
         shutil.copy(program, machine.path / "tmp" / "file")

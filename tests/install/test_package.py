@@ -1,4 +1,4 @@
-"""The package, installed as its users do, far from any checkout."""
+"""The package, installed as users install it, without a checkout."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.kit.processes import REPOSITORY, Cluster
 from tests.kit.products import EarlierDqlite
 from tests.kit.requirements import requires, unavailable
 
-# A program with a member of its own in it, which joins the others.
+# A program that embeds a member, which joins the cluster.
 PROGRAM = """
 import sys
 import dqlite_py
@@ -38,7 +38,7 @@ with node:
 
 @pytest.fixture(params=["git", pytest.param("wheel", marks=pytest.mark.long)])
 def installed(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """Install from a repository's URL, or a wheel; what it needs is there already."""
+    """Install from a repository URL or a wheel. The dependencies are already present."""
     if request.param == "git" and not (REPOSITORY / ".git").exists():
         requires(unavailable("git-clone", "run the tests in a clone of the repository"))
     packages = build_tools()

@@ -23,7 +23,7 @@ PLACES = (f"{HOME}/pi", "/root", "/tmp", "/var/tmp", "/mnt", "/srv", "/etc", "/v
 
 
 def can_write(machine: Root, directory: str) -> bool:
-    """Tell whether the running server could write a file that the machine then sees."""
+    """Return whether the running server could write a file that is visible outside its sandbox."""
     name = shlex.quote(f"{directory}/probe-{os.urandom(4).hex()}")
     inside = 'nsenter --mount --target "$(systemctl show -p MainPID --value dqlite-py)"'
     user = "setpriv --reuid dqlite-py --regid dqlite-py --clear-groups"

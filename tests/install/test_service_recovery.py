@@ -145,7 +145,7 @@ def test_encrypted_backups_restore_a_moment_and_a_new_machine(machine: Root) -> 
 
 @pytest.fixture
 def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Root]]:
-    """Three services with the row 1. The first founded the cluster, unless all three did."""
+    """Three services with the row 1, bootstrapped by the first server or by all three."""
     requires(*SYSTEMD_MACHINES)
     with booted(3, tmp_path) as machines:
         peers = ",".join(f"n{number}=https://10.0.0.{number}:2380" for number in (1, 2, 3))

@@ -1,4 +1,4 @@
-"""A server process that real clients talk to; KIT_PRODUCT=etcd proves the clients themselves."""
+"""The server that real clients connect to. KIT_PRODUCT=etcd validates the clients themselves."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.kit.products import under_test
 
 @pytest.fixture(scope="package")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
-    """One lone member, the same for all tests here."""
+    """A single-member cluster that all tests in this directory share."""
     with Cluster(under_test(), size=1, directory=tmp_path_factory.mktemp("interop")) as cluster:
         yield cluster.start().members[0]
 

@@ -1,4 +1,4 @@
-"""The client programs: how each is started, and which scenarios it can do."""
+"""The client programs: the command that starts each, and the scenarios that it supports."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Expectations = dict[str, dict[str, Any]]
 
 @dataclass(frozen=True)
 class Program:
-    """A client. ``command`` gets whether it may build; ``own`` replaces common expectations."""
+    """A client program. ``command`` receives whether it may build; ``own`` overrides results."""
 
     name: str
     command: Callable[[bool], list[str]]
@@ -95,9 +95,9 @@ PROGRAMS = {
 def outcome(
     program: Program, endpoint: str, scenarios: Sequence[str], counts: Counts, *, build: bool
 ) -> Expectations:
-    """Run a program to its end; return what each scenario printed.
+    """Run a program to completion, and return the result of each scenario.
 
-    Raises NotBuilt when the program is not to be had.
+    Raises NotBuilt if the program is unavailable.
     """
     numbers = [counts.sequential, counts.concurrent]
     if program.name.startswith(("go-", "node-")):

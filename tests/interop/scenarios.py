@@ -1,8 +1,8 @@
-"""What every client does with the server, and what it must see.
+"""The scenarios that every client runs against the server, and their expected results.
 
-A client is a program. It gets an endpoint, the names of scenarios and two counts, and prints one
-line of JSON for each scenario: ``{"scenario": NAME, ...what it saw}``. Programs in four languages
-do the same things, so the expectations stand here once.
+A client is a program. It receives an endpoint, scenario names and two counts, and prints one line
+of JSON per scenario: ``{"scenario": NAME, ...results}``. Programs in four languages run the same
+scenarios, so the expectations are defined once, here.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from typing import Any
 
 REQUEST_LIMIT_BYTES = 1_572_864  # etcd's --max-request-bytes
-MESSAGE_LIMIT_BYTES = REQUEST_LIMIT_BYTES + 512 * 1024  # what its transport receives
+MESSAGE_LIMIT_BYTES = REQUEST_LIMIT_BYTES + 512 * 1024  # the limit of etcd's transport
 READ_BACK_BYTES = 1_500_000
 
 
 @dataclass(frozen=True)
 class Counts:
-    """How often the repeating scenarios repeat."""
+    """The number of repetitions in the sequential and the concurrent scenario."""
 
     sequential: int
     concurrent: int
@@ -26,24 +26,24 @@ class Counts:
 QUICK = Counts(sequential=300, concurrent=100)
 LONG = Counts(sequential=10_000, concurrent=1_000)
 
-# Put and Range of one key; a refusal of the service; a method nobody has.
+# Put and Range of one key; an error from the service; an unknown method.
 UNARY = {
     "value": "unary value",
     "refused": "INVALID_ARGUMENT etcdserver: key is not provided",
     "unknown_method": "UNIMPLEMENTED",
 }
-# Health.Watch: the first message, and then the end that the client asks for.
+# Health.Watch: the first message, and then a cancellation by the client.
 SERVER_STREAM = {"status": "SERVING", "end": "CANCELLED"}
-# Two watchers on one stream see a put, one is cancelled; LeaseKeepAlive is closed by the client
-# after two requests for a lease that does not exist, and ends well after two answers.
+# Two watchers on one stream see a put, and one is cancelled. The client closes LeaseKeepAlive after
+# two requests for a missing lease, and the stream ends with OK after two responses.
 BIDI = {"created": 2, "events": 2, "canceled": 1, "renewals": [0, 0], "end": "OK"}
-# A watch that the client gives up; the connection serves on.
+# The client cancels a watch, and the connection stays usable.
 CANCEL = {"end": "CANCELLED", "after": "still here"}
-# A watch with 300 ms to live; the connection serves on.
+# A watch with a deadline of 300 ms, after which the connection stays usable.
 DEADLINE = {"end": "DEADLINE_EXCEEDED", "after": "still here"}
-# A value is written and read back; two are read in one answer; a message of the transport's limit
-# is served; a Put of this size is refused by the service, a message one byte larger by the
-# transport; the connection serves on.
+# A large value is written and read back, and two are read in one response. A message at the
+# transport's limit is served, but a Put of that size is refused by the service, and a message one
+# byte larger by the transport. The connection stays usable.
 LARGE = {
     "read_back": READ_BACK_BYTES,
     "both": 2 * READ_BACK_BYTES,

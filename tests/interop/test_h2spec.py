@@ -1,4 +1,4 @@
-"""h2spec, the conformance test of HTTP/2 servers, finds nothing."""
+"""The server passes h2spec, the HTTP/2 conformance suite."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ CASES = [
 
 @pytest.fixture(scope="module")
 def seen() -> dict[str, Expectations]:
-    """What each program saw; it runs its quick scenarios once for all tests."""
+    """A cache of each program's results, so that its quick scenarios run once for all tests."""
     return {}
 
 

@@ -1,4 +1,4 @@
-"""curl at the client port: HTTP/1.1, HTTP/2 in the clear and under TLS, gRPC by hand."""
+"""curl against the client port: HTTP/1.1, HTTP/2 with and without TLS, and raw gRPC."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def encoded(text: str) -> str:
 
 
 def check_json(base: str, protocol: str, *arguments: str) -> None:
-    """Ask for the version, put, range, and be refused, all in JSON."""
+    """Request the version, a put, a range and an invalid call, all as JSON."""
     version, body, status = curl(*arguments, f"{base}/version")
     assert (version, status) == (PROTOCOL[protocol], 200)
     assert set(json.loads(body)) >= {"etcdserver", "etcdcluster"}
@@ -80,7 +80,7 @@ def check_json(base: str, protocol: str, *arguments: str) -> None:
 
 
 @pytest.mark.parametrize("protocol", CLEAR_CASES)
-def test_json_in_the_clear(protocol: str, server: ServerProcess) -> None:
+def test_json_without_tls(protocol: str, server: ServerProcess) -> None:
     check_json(f"http://{server.address.client}", protocol, CLEAR[protocol])
 
 
@@ -90,12 +90,12 @@ def test_json_under_tls(protocol: str, secure: ServerProcess, authority: Authori
     check_json(base, protocol, SECURE[protocol], "--cacert", str(authority.path))
 
 
-def test_a_stranger_to_the_authority_does_not_talk(secure: ServerProcess) -> None:
+def test_a_client_without_the_ca_cannot_connect(secure: ServerProcess) -> None:
     done = run(["curl", "--silent", "--max-time", "20", f"https://{secure.address.client}/version"])
     assert done.returncode == 60, "curl must not trust this server without its authority"
 
 
-def test_a_grpc_call_by_hand(server: ServerProcess, tmp_path: Path) -> None:
+def test_a_raw_grpc_call(server: ServerProcess, tmp_path: Path) -> None:
     message = rpc.RangeRequest(key=b"\0", range_end=b"\0", limit=1).SerializeToString()
     request = tmp_path / "request"
     request.write_bytes(b"\0" + struct.pack(">I", len(message)) + message)

@@ -42,7 +42,7 @@ def test_nghttp_sees_headers_data_and_trailers(put: Path, server: ServerProcess)
     ("requests", "connections", "streams"),
     [(1_000, 2, 50), pytest.param(20_000, 20, 100, marks=pytest.mark.long)],
 )
-def test_h2load_is_answered_every_time(
+def test_every_h2load_request_succeeds(
     requests: int,
     connections: int,
     streams: int,

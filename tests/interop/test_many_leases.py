@@ -1,6 +1,6 @@
-"""Leases by the thousand, renewed by etcd's own Go client: none ends, though the leader is killed.
+"""Thousands of leases, renewed by etcd's Go client, survive the loss of the leader.
 
-``--long`` has ten thousand on nine connections for two minutes.
+``--long`` runs ten thousand leases on nine connections for two minutes.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from tests.kit.toolchains import go_program
 
 pytestmark = pytest.mark.process
 
-TTL_S = 30  # of a lease in the short run too: a busy machine may stand still for seconds
+TTL_S = 30  # also in the short run, because a busy machine may stall for seconds
 CONNECTIONS = 9
 TIMEOUT_S = 600.0
 
 
 def run(program: Path, cluster: Cluster, leases: int, keep_s: int, end: str) -> dict[str, Any]:
-    """Return what the program tells of each phase; the leader dies while leases are renewed."""
+    """Return the program's results for each phase. The leader is killed during the renewals."""
     options = {
         "endpoints": ",".join(cluster.endpoints),
         "leases": leases,
@@ -58,7 +58,7 @@ def run(program: Path, cluster: Cluster, leases: int, keep_s: int, end: str) -> 
         pytest.param(10_000, 40, "expire", marks=pytest.mark.long),
     ],
 )
-def test_no_lease_ends_while_it_is_renewed(
+def test_no_lease_expires_while_it_is_renewed(
     leases: int,
     keep_s: int,
     end: str,

@@ -1,4 +1,4 @@
-"""Libraries of others, unmodified from their registries, on three members under TLS."""
+"""Unmodified third-party etcd libraries against three members with TLS."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ CASES = [
 
 @dataclass(frozen=True)
 class Site:
-    """Servers that ask clients for a certificate; who they are it does not say.
+    """Servers that require a client certificate, which has no common name.
 
-    A name in it would be a user, and would not pass through the gateway (etcd behaviour).
+    A common name would count as a user, and the gateway would reject it (etcd behaviour).
     """
 
     endpoints: list[str]
@@ -53,7 +53,7 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    """Three members; of etcd 3.5.1, which proves the programs, one."""
+    """Three members, or a single one when the real etcd 3.5.1 validates the programs."""
     folder = tmp_path_factory.mktemp("third-party")
     authority = Authority(folder / "pki")
     pair = authority.issue("", file="client")
@@ -68,7 +68,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 @pytest.fixture(scope="module")
 def seen() -> dict[str, Seen]:
-    """What each program saw; it runs once for all of its scenarios."""
+    """A cache of each program's results, so that it runs once for all of its scenarios."""
     return {}
 
 
@@ -86,7 +86,7 @@ def test_a_library_sees_what_etcd_promises(
 
 @pytest.fixture(scope="module")
 def guarded(site: Site) -> Iterator[Site]:
-    """The same servers with users."""
+    """The same servers with authentication enabled."""
     client = site.client()
 
     def ask(method: str, request: Any) -> bytes:
@@ -106,7 +106,7 @@ def guarded(site: Site) -> Iterator[Site]:
 
 
 @pytest.mark.parametrize("name", LIBRARIES)
-def test_a_library_logs_in_and_does_what_its_user_may(
+def test_a_library_logs_in_and_has_its_users_permissions(
     name: str, guarded: Site, may_build: bool
 ) -> None:
     library = LIBRARIES[name]

@@ -1,6 +1,6 @@
-"""Libraries that others have written for etcd, unmodified, and what each must see here.
+"""The third-party etcd libraries under test, and their expected results.
 
-Every program does the same things with its library, under keys of its own prefix.
+Every program runs the same scenarios with its library, under its own key prefix.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ USER, PASSWORD = "worker", "password"
 ALLOWED = b"mine/"  # the prefix within which the user may do everything
 
 
-# Gets whether it may build what takes long; returns a command line and its environment.
+# Receives whether slow builds are allowed, and returns a command line and its environment.
 Command = Callable[[bool], tuple[list[str], dict[str, str]]]
 
 
 @dataclass(frozen=True)
 class Library:
-    """A library: how its program is started, the prefix of its keys, and what is its own."""
+    """A library under test: its program's command, its key prefix, and its own expectations."""
 
     name: str
     prefix: str
@@ -45,9 +45,9 @@ def _python(package: str, module: str) -> Command:
     def command(_build: bool) -> tuple[list[str], dict[str, str]]:
         packages = python_packages(f"pip/{package}")
         path = os.pathsep.join([str(packages), str(REPOSITORY)])
-        # -S keeps out what else this interpreter has; the library runs with its own packages.
+        # -S hides this interpreter's site-packages, so the library runs with its own packages.
         program = [sys.executable, "-S", "-m", f"tests.interop.libraries.{module}"]
-        # What requests finds there goes before the authority that a program names.
+        # requests would prefer a CA from these variables to the one that the program names.
         others = {k: v for k, v in os.environ.items() if not k.endswith("_CA_BUNDLE")}
         return program, {**others, "PYTHONPATH": path}
 
@@ -87,7 +87,7 @@ def expected(prefix: str) -> Seen:
         },
         "lock": {"first": True, "meanwhile": False, "released": True, "later": True},
         "auth": {
-            "anonymous": False,  # etcd has two reasons why not, by way of the call
+            "anonymous": False,  # etcd's error depends on how the call is made
             "wrong": "authentication failed",
             "value": "allowed",
             "outside": "permission denied",
@@ -114,7 +114,7 @@ LIBRARIES = {
             _node("etcd3"),
             {"election": ELECTION},
         ),
-        # etcd's own, by its own package for locks; RangeStream is of etcd 3.7.
+        # etcd's own client, with its concurrency package for locks. RangeStream needs etcd 3.7.
         Library(
             "go-clientv3",
             "go",
@@ -133,10 +133,10 @@ def outcome(
     *,
     build: bool,
 ) -> Seen:
-    """Run a library's program to its end; return what each scenario printed.
+    """Run a library's program to completion, and return the result of each scenario.
 
-    ``files`` are those of the authority, and of the client's certificate and its key. Raises
-    NotBuilt when the library is not to be had.
+    ``files`` are the CA, the client's certificate and its key. Raises NotBuilt if the library is
+    unavailable.
     """
     program, env = library.command(build)
     login = ["--user", USER, "--password", PASSWORD] if "auth" in scenarios else []

@@ -1,7 +1,7 @@
-"""Writes a database as kine does, and says what kine would answer from it.
+"""A generator of kine databases, and a model of kine's responses for them.
 
-One seed makes one database. Kubernetes is played: objects are created, updated and deleted, events
-have a time to live, kube-apiserver keeps its compaction key, and kine compacts.
+Each seed gives one database. It imitates Kubernetes: objects are created, updated and deleted,
+events have a TTL, kube-apiserver writes its compaction key, and kine compacts.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ EVENT_TTL_S = 3660
 
 
 class KineWriter:
-    """A database that is being written; ``connection`` is open until ``close``."""
+    """Writes a kine database as kine does. ``connection`` is open until ``close``."""
 
     def __init__(self, path: Path, seed: int) -> None:
         self.connection = sqlite3.connect(path, isolation_level=None)
@@ -72,7 +72,7 @@ class KineWriter:
         self._deleted[name] = self._append(name, 0, 1, created, before, 0, None, old)
 
     def gap(self) -> None:
-        """An insert that was rolled back on a server of several: kine fills in its id."""
+        """Add a gap row, with which kine fills the id of a rolled-back insert."""
         self._append(f"gap-{self.revision + 1}", 0, 1, 0, 0, 0, None, None)
 
     def apiserver_compacts(self, revision: int) -> None:
@@ -87,11 +87,11 @@ class KineWriter:
         self.connection.execute(marker, (revision,))
 
     def live(self) -> int:
-        """Return how many keys there are."""
+        """Return the number of live keys."""
         return len(self._newest)
 
     def play(self, rows: int) -> None:
-        """Write until so many rows are there."""
+        """Write random changes until the table has this many rows."""
         self.connection.execute("BEGIN")
         while self.revision < rows:
             self._step()

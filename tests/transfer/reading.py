@@ -1,4 +1,4 @@
-"""What tests of several files read: a keyspace out of its snapshot, and refusals."""
+"""Helpers shared by the transfer tests: opening a snapshot's keyspace, and capturing errors."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from dqlite_py.cli.main import main
 
 
 def keyspace(snapshot: Path, folder: Path) -> apsw.Connection:
-    """Open the keyspace of a snapshot, unpacked into ``folder``."""
+    """Extract the keyspace of a snapshot into a directory, and open it."""
     with Archive(str(snapshot)) as archive:
         archive.extract(archive.manifest.databases[0], str(folder / "etcd.sqlite"))
     return apsw.Connection(str(folder / "etcd.sqlite"))
 
 
 def refusal(arguments: list[str], capsys: Any) -> str:
-    """Return the one line that a command refuses with."""
+    """Run a command that must fail, and return its one-line error."""
     capsys.readouterr()
     assert main(arguments) == 1
     (line,) = capsys.readouterr().err.splitlines()

@@ -1,4 +1,4 @@
-"""The real etcd's snapshots, taken in and given back to it."""
+"""Import of the real etcd's snapshots, and export back to it."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def saved(etcd: ServerProcess, tmp_path_factory: pytest.TempPathFactory) -> Path
     return path
 
 
-def test_a_snapshot_holds_what_etcd_answers(etcd, saved, tmp_path) -> None:
+def test_an_imported_snapshot_matches_etcds_responses(etcd, saved, tmp_path) -> None:
     assert main(["import", "etcd", str(saved), str(tmp_path / "out.zip")]) == 0
     with closing(keyspace(tmp_path / "out.zip", tmp_path)) as session:
         revision = etcd.client.revision()
@@ -80,7 +80,7 @@ def test_a_snapshot_holds_what_etcd_answers(etcd, saved, tmp_path) -> None:
         assert not state.enabled
 
 
-def test_a_running_server_gives_the_same(etcd, saved, tmp_path) -> None:
+def test_import_from_a_running_server_matches_import_from_a_file(etcd, saved, tmp_path) -> None:
     address = f"http://{etcd.address.client}"
     kept = []
     sources = {"file": ("etcd", str(saved)), "server": ("etcd", address), "k3s": ("kine", address)}
@@ -93,7 +93,7 @@ def test_a_running_server_gives_the_same(etcd, saved, tmp_path) -> None:
     assert len(kept[0]) > 150
 
 
-def test_etcd_takes_back_what_it_gave(etcd, saved, tmp_path) -> None:
+def test_etcd_restores_an_export_of_its_own_data(etcd, saved, tmp_path) -> None:
     there, back = tmp_path / "there.zip", tmp_path / "back.db"
     assert main(["import", "etcd", str(saved), str(there)]) == 0
     assert main(["export", "etcd", str(there), str(back)]) == 0
@@ -139,7 +139,7 @@ def test_a_damaged_snapshot_is_refused_in_one_line(saved, tmp_path, capsys) -> N
     assert main(["import", "etcd", str(bare), str(out), "--skip-hash-check"]) == 0
 
 
-def test_a_server_is_followed_until_told_to_stop(tmp_path) -> None:
+def test_a_server_is_followed_until_interrupted(tmp_path) -> None:
     with Cluster(Etcd(), 1) as cluster:
         (server,) = cluster.start().members
         server.client.put(b"key", b"early")
@@ -147,7 +147,7 @@ def test_a_server_is_followed_until_told_to_stop(tmp_path) -> None:
 
 
 def _follow(etcd: ServerProcess, tmp_path: Path) -> None:
-    client, address = etcd.client, str(etcd.address.client)  # as etcdctl takes it
+    client, address = etcd.client, str(etcd.address.client)  # the form that etcdctl accepts
     followed, fresh = tmp_path / "followed.zip", tmp_path / "fresh.zip"
     log = tmp_path / "log"
     with log.open("wb") as output:
@@ -179,8 +179,8 @@ def _follow(etcd: ServerProcess, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_whatever_has_changed_in_a_file_ends_in_one_line(seed, saved, tmp_path, capsys) -> None:
-    """Without the digest, damage is found by what pages must look like, or not at all."""
+def test_any_damage_in_a_file_gives_at_most_one_error_line(seed, saved, tmp_path, capsys) -> None:
+    """Without the digest, damage is detected only if it breaks the page structure."""
     random = Random(seed)
     whole = saved.read_bytes()[:-32]
     ended = set()

@@ -1,4 +1,4 @@
-"""kine's table on the real PostgreSQL and MariaDB, as k3s keeps it there."""
+"""Import of kine's table from real PostgreSQL and MariaDB servers."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ INSERT = "INSERT INTO kine VALUES(%s, %s, %s, %s, %s, %s, %s, %s, %s)"
 
 
 def program(name: str, package: str) -> str:
-    """Return where a program of a Debian package is; skip the test if it is not there."""
+    """Return the path of a program from a Debian package. Skips the test if it is missing."""
     return require_program(name, package, ["/usr/sbin", *Path("/usr/lib/postgresql").glob("*/bin")])
 
 
@@ -75,7 +75,7 @@ def running(command: list[str], folder: Path, connect: Callable[[], Any]) -> Ite
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """A folder with a name short enough for a socket's address."""
+    """A directory whose path is short enough for a Unix socket."""
     path = Path(run(["mktemp", "-d"], 10.0).stdout.strip())
     yield path
     shutil.rmtree(path)
@@ -89,7 +89,7 @@ def port() -> int:
 
 @pytest.fixture
 def authority(folder: Path) -> Authority:
-    """The authority that has signed server.crt and client.crt in ``folder``."""
+    """The CA that has signed server.crt and client.crt in the server's directory."""
     authority = Authority(folder)
     for name in ("server", "client"):
         authority.issue(name).key.chmod(0o600)
@@ -125,7 +125,7 @@ def mysql(folder: Path, port: int, authority: Authority) -> Iterator[tuple[str, 
     names = ("mariadb-install-db", "mariadbd", "my_print_defaults")
     install, server, _ = (program(name, "mariadb-server") for name in names)
     common = ["--no-defaults", f"--datadir={folder}/data"]
-    # On its socket it knows who asks, so who runs it must be one whom it knows.
+    # MariaDB authenticates socket clients by their system user, so that user needs an account.
     made = [install, *common, "--auth-root-authentication-method=normal", "--skip-test-db"]
     subprocess.run([*made, "--user=root"], check=True, capture_output=True)
     socket = f"{folder}/socket"
@@ -141,7 +141,9 @@ def mysql(folder: Path, port: int, authority: Authority) -> Iterator[tuple[str, 
 
 
 @pytest.mark.parametrize(("server", "table"), [("postgresql", POSTGRESQL), ("mysql", MYSQL)])
-def test_a_server_gives_what_a_file_gives(server, table, tmp_path, request, capsys) -> None:
+def test_import_from_a_server_matches_import_from_a_file(
+    server, table, tmp_path, request, capsys
+) -> None:
     endpoint, connection = request.getfixturevalue(server)
     out = tmp_path / "server.zip"
     line = refusal(["import", "kine", endpoint, str(out)], capsys)
@@ -175,7 +177,7 @@ def test_a_server_gives_what_a_file_gives(server, table, tmp_path, request, caps
         "mysql://host:3306/none",
     ],
 )
-def test_a_server_that_is_not_there_is_one_line(endpoint, tmp_path, capsys) -> None:
+def test_an_unreachable_server_gives_one_error_line(endpoint, tmp_path, capsys) -> None:
     endpoint = endpoint.format(folder=tmp_path)
     refusal(["import", "kine", endpoint, str(tmp_path / "out.zip")], capsys)
 

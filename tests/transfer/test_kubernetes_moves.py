@@ -60,7 +60,7 @@ def test_a_control_plane_moves_and_moves_back(
         before = pods(plane)
 
         last.die()
-        first.die()  # as a machine that loses power: the newest changes are in SQLite's log
+        first.die()  # like a power loss: the newest changes are only in SQLite's WAL
         typed(first, "dqlite-py import kine state.db k3s.zip")
         first.serve(SERVER)
         first.wait_for()

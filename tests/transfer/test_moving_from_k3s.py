@@ -1,4 +1,4 @@
-"""All of a k3s's database on a real server: served to kube-apiserver's calls, and out again."""
+"""A k3s database is imported into a real server, serves kube-apiserver's calls, and is exported."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.process
 ROWS, COMPACTED = 100_000, 60_000
 PODS = b"/registry/pods/"
 PODS_END = b"/registry/pods0"
-PAGE = 500  # of a list, as kube-apiserver's clients ask for
+PAGE = 500  # the page size that kube-apiserver's clients request
 SEEN = 5000  # changes that a watcher has missed
 
 
@@ -36,7 +36,7 @@ def dqlite_py(*arguments: Any) -> None:
 
 @pytest.fixture(scope="module")
 def k3s(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KineWriter]:
-    """What a k3s has written so far; it is still running."""
+    """The database of a k3s that is still running."""
     path = tmp_path_factory.mktemp("k3s") / "state.db"
     with closing(KineWriter(path, seed=1)) as writer:
         writer.play(COMPACTED + 5000)
@@ -48,7 +48,7 @@ def k3s(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KineWriter]:
 
 @pytest.fixture(scope="module")
 def server(k3s, tmp_path_factory) -> Iterator[ServerProcess]:
-    """The first server of a new cluster that begins with it."""
+    """The first server of a new cluster, restored from the imported database."""
     folder = tmp_path_factory.mktemp("moved")
     database = next(k3s.connection.execute("PRAGMA database_list"))[2]
     dqlite_py("import", "kine", database, folder / "k3s.zip")
@@ -80,7 +80,7 @@ def test_lists_are_those_of_kine_at_each_revision(k3s, server) -> None:
         assert found == expected, revision
 
 
-def test_a_watch_goes_on_where_it_was_and_one_from_long_ago_is_told(k3s, server) -> None:
+def test_a_watch_resumes_at_its_revision_or_gets_a_compaction_error(k3s, server) -> None:
     query = f"""SELECT id, name, deleted, value, old_value FROM kine
         WHERE id > {ROWS - SEEN} AND name >= '/registry/pods/' AND name < '/registry/pods0'
         ORDER BY id"""
@@ -113,7 +113,7 @@ def test_a_watch_goes_on_where_it_was_and_one_from_long_ago_is_told(k3s, server)
         server.client.range(PODS, PODS_END, revision=COMPACTED - 1)
 
 
-def test_events_end_within_their_hour(k3s, server) -> None:
+def test_events_expire_within_their_hour(k3s, server) -> None:
     (events,) = k3s.connection.execute(
         """SELECT COUNT(*) FROM (SELECT MAX(id), deleted FROM kine
         WHERE name LIKE '/registry/events/%' GROUP BY name) WHERE deleted = 0"""
@@ -127,7 +127,7 @@ def test_events_end_within_their_hour(k3s, server) -> None:
     assert len(set(keys)) == len(keys) == events
 
 
-def test_a_server_of_this_kind_is_no_etcd_to_import(server, tmp_path, capsys) -> None:
+def test_import_etcd_refuses_one_of_our_own_servers(server, tmp_path, capsys) -> None:
     address = f"http://{server.address.client}"
     line = refusal(["import", "etcd", address, str(tmp_path / "out.zip")], capsys)
     assert address in line
@@ -135,7 +135,7 @@ def test_a_server_of_this_kind_is_no_etcd_to_import(server, tmp_path, capsys) ->
     assert "dqlite-py snapshot save" in line
 
 
-def test_writes_go_on_from_the_revisions_known_and_all_goes_out_again(
+def test_writes_continue_from_the_imported_revision_and_are_exported(
     k3s, server, tmp_path: Path
 ) -> None:
     pods = [row for row in listed(k3s.connection, ROWS) if row[0].startswith("/registry/pods/")]

@@ -1,4 +1,4 @@
-"""The real kine writes a database that comes in, and opens one that goes out."""
+"""The real kine writes a database for an import, and opens the result of an export."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def running(program: Path, state: Path) -> Iterator[EtcdClient]:
 
 
 def write(client: EtcdClient, key: bytes, value: bytes | None, seen: int, lease: int = 0) -> int:
-    """Write as kube-apiserver does, if the key is as it was seen; return the new revision."""
+    """Write as kube-apiserver does, only if the key is unchanged; return the new revision."""
     put = rpc.PutRequest(key=key, value=value or b"", lease=lease)
     then = Op(request_put=put)
     if value is None:
@@ -69,7 +69,7 @@ def pairs(found: Any) -> list[tuple[Any, ...]]:
     return [(one.key, one.mod_revision, one.create_revision, one.value) for one in found]
 
 
-def test_kine_gives_and_takes(program: Path, tmp_path: Path) -> None:
+def test_a_real_kine_database_round_trips(program: Path, tmp_path: Path) -> None:
     state, there, back = (tmp_path / name for name in ("state.db", "there.zip", "back.db"))
     with running(program, state) as kine:
         ttl_s = kine.grant(3600).ID

@@ -1,4 +1,4 @@
-"""k3s's state.db as a snapshot, and a snapshot as a state.db."""
+"""Import of k3s's state.db into a snapshot, and export of a snapshot as a state.db."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def kept(session: apsw.Connection, revision: int) -> list[tuple]:
 
 
 def as_etcd(rows: list[tuple]) -> list[tuple]:
-    """Name kube-apiserver's key as kine does when it answers."""
+    """Rename kube-apiserver's compaction key as kine does in its responses."""
     named = [
         ("compact_rev_key", *numbers, value.partition(b"|")[2])
         if name == "compact_rev_key_apiserver"
@@ -59,7 +59,7 @@ def as_etcd(rows: list[tuple]) -> list[tuple]:
     return sorted(named)
 
 
-def test_every_revision_reads_as_kine_would_answer(played, tmp_path, capsys) -> None:
+def test_every_revision_reads_as_it_would_from_kine(played, tmp_path, capsys) -> None:
     source = tmp_path / "state.db"
     assert main(["import", "kine", str(source), str(tmp_path / "out.zip")]) == 0
     told = capsys.readouterr().out
@@ -75,7 +75,7 @@ def test_every_revision_reads_as_kine_would_answer(played, tmp_path, capsys) -> 
             assert kept(session, revision) == as_etcd(expected), revision
 
 
-def test_versions_are_counted_and_keys_hang_on_leases_again(played, tmp_path) -> None:
+def test_versions_are_counted_and_keys_are_attached_to_leases(played, tmp_path) -> None:
     played.create("/registry/pods/mine", b"1")
     played.update("/registry/pods/mine", b"2")
     played.update("/registry/pods/mine", b"3")
@@ -98,7 +98,7 @@ def test_versions_are_counted_and_keys_hang_on_leases_again(played, tmp_path) ->
         assert {ttl_s for _, ttl_s in leases.load(session)} == {EVENT_TTL_S}
 
 
-def test_a_row_written_by_hand_is_taken_as_kine_would_read_it(played, tmp_path) -> None:
+def test_a_manually_written_row_is_read_as_kine_would_read_it(played, tmp_path) -> None:
     played.connection.execute("INSERT INTO kine(name, created, value) VALUES('/mine', 1, 'text')")
     assert main(["import", "kine", str(tmp_path / "state.db"), str(tmp_path / "out.zip")]) == 0
     with closing(keyspace(tmp_path / "out.zip", tmp_path)) as session:
@@ -107,7 +107,7 @@ def test_a_row_written_by_hand_is_taken_as_kine_would_read_it(played, tmp_path) 
     assert (mine.value, mine.lease, mine.create_revision) == (b"text", 0, ROWS + 1)
 
 
-def test_what_goes_out_is_for_its_owner_alone(played, tmp_path) -> None:
+def test_an_export_is_readable_only_by_its_owner(played, tmp_path) -> None:
     there = tmp_path / "there.zip"
     assert main(["import", "kine", str(tmp_path / "state.db"), str(there)]) == 0
     for kind in ("kine", "etcd"):
@@ -116,10 +116,10 @@ def test_what_goes_out_is_for_its_owner_alone(played, tmp_path) -> None:
         assert back.stat().st_mode & 0o777 == 0o600
 
 
-def test_the_database_may_be_in_use_and_nothing_appears_beside_it(played, tmp_path) -> None:
+def test_the_database_may_be_in_use_and_gets_no_side_files(played, tmp_path) -> None:
     stopped = tmp_path / "stopped"
     stopped.mkdir()
-    for ending in ("", "-wal"):  # as a crash and a copy leave it: all changes are in the log
+    for ending in ("", "-wal"):  # as after a crash or a copy: all changes are in the WAL
         shutil.copy(f"{tmp_path}/state.db{ending}", f"{stopped}/state.db{ending}")
     before = {path: path.read_bytes() for path in stopped.iterdir()}
     for folder in (tmp_path, stopped):
@@ -134,14 +134,14 @@ def test_the_database_may_be_in_use_and_nothing_appears_beside_it(played, tmp_pa
     assert found[0] == found[1]
 
 
-def test_there_and_back_is_the_same_to_kine(played, tmp_path) -> None:
+def test_an_import_and_export_look_the_same_to_kine(played, tmp_path) -> None:
     played.delete(next(name for name, *_ in listed(played.connection, ROWS) if "pods" in name))
-    played.gap()  # the newest revision is no change of a key
+    played.gap()  # the newest revision is not a key change
     there, back = tmp_path / "there.zip", tmp_path / "back.db"
     assert main(["import", "kine", str(tmp_path / "state.db"), str(there)]) == 0
     assert main(["export", "kine", str(there), str(back)]) == 0
 
-    # Of rows that only compaction looked at, kine forgets what was before them.
+    # kine forgets the predecessors of rows that only compaction reads.
     changes = f"""SELECT id, name, created, deleted, create_revision, lease, value,
         CASE created WHEN 0 THEN prev_revision END, CASE created WHEN 0 THEN old_value END
         FROM kine WHERE id > {COMPACTED} AND name NOT LIKE 'gap-%' ORDER BY id"""
@@ -157,7 +157,7 @@ def test_there_and_back_is_the_same_to_kine(played, tmp_path) -> None:
 
 
 def test_keys_that_changed_together_get_revisions_of_their_own(tmp_path) -> None:
-    """A lease that ended, and then a transaction that put two keys: kine has neither."""
+    """A lease expires, and then a transaction puts two keys. kine can represent neither."""
     changes = store.Changes()
     with made.created(str(tmp_path)) as session:
         leases.grant(session, 7, 60)
@@ -185,8 +185,8 @@ def test_keys_that_changed_together_get_revisions_of_their_own(tmp_path) -> None
         assert found == {b"c": (8, 4), b"d": (6, 6), b"e": (7, 7), b"f": (9, 7)}
 
 
-def test_the_newest_revision_stays_when_its_changes_go(tmp_path) -> None:
-    """A lease ended last, and another one is ending: its keys must not stay for good."""
+def test_the_current_revision_survives_the_removal_of_its_changes(tmp_path) -> None:
+    """One lease expired last, and another is being revoked, so its keys must still expire."""
     changes = store.Changes()
     with made.created(str(tmp_path)) as session:
         for lease in (7, 8):
@@ -202,7 +202,9 @@ def test_the_newest_revision_stays_when_its_changes_go(tmp_path) -> None:
         assert found == [(1, kine.MARKER, 0, 0), (4, b"c", 0, 1), (5, b"gap-5", 1, 0)]
 
 
-def test_what_is_no_database_of_kines_is_refused_in_one_line(played, tmp_path, capsys) -> None:
+def test_a_file_that_is_not_a_kine_database_is_refused_in_one_line(
+    played, tmp_path, capsys
+) -> None:
     out = tmp_path / "out.zip"
     played.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     whole = (tmp_path / "state.db").read_bytes()

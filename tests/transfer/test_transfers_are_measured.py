@@ -1,4 +1,4 @@
-"""``python -m bench transfers`` with little data: each step works, and nobody's call fails."""
+"""``python -m bench transfers`` with little data: every step works, and no client call fails."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bench import transfers
 pytestmark = pytest.mark.process
 
 
-def test_data_goes_in_and_out_while_others_write_and_read() -> None:
+def test_transfers_run_while_other_clients_write_and_read() -> None:
     results: dict[str, Any] = {"when": "now", "command": "", "machine": "", "settings": ""}
     transfers.measure(2 << 20, results, print)
     assert results["failed"] == []

@@ -31,7 +31,7 @@ def _bytes(message: Any) -> bytes:
 
 
 class Client:
-    """The scenarios."""
+    """The scenarios, implemented with grpcio's asyncio API."""
 
     def __init__(self, channel: grpc.aio.Channel, counts: Counts) -> None:
         self._channel = channel

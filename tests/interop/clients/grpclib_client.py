@@ -27,7 +27,7 @@ TIMEOUT_S = 60.0
 
 
 class Client:
-    """The scenarios."""
+    """The scenarios, implemented with grpclib."""
 
     def __init__(self, channel: Channel, counts: Counts) -> None:
         self._channel = channel
@@ -110,7 +110,7 @@ class Client:
                 await watching.send_message(watch(b"deadline"))
                 await watching.recv_message()
                 await watching.recv_message()
-        except TimeoutError:  # how grpclib says that its own clock ended the call
+        except TimeoutError:  # grpclib's client-side deadline
             end = "DEADLINE_EXCEEDED"
         except GRPCError as error:
             end = error.status.name

@@ -1,4 +1,4 @@
-"""How a Python client program reads its orders and prints what it saw."""
+"""Argument parsing and result output for the Python client programs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MARGIN_BYTES = 30  # more than tags and lengths take
 
 
 def orders() -> tuple[str, list[str], Counts]:
-    """Return endpoint, scenarios and counts of the command line."""
+    """Return the endpoint, the scenario names and the counts from the command line."""
     parser = argparse.ArgumentParser()
     parser.add_argument("endpoint")
     parser.add_argument("scenarios")
@@ -33,7 +33,7 @@ def report(name: str, seen: Seen) -> None:
 
 
 def run(names: list[str], scenarios: dict[str, Callable[[], Seen]]) -> None:
-    """Run scenarios one after the other; what one raises is what it saw."""
+    """Run scenarios in order and print their results. An exception is printed as the result."""
     for name in names:
         try:
             seen = scenarios[name]()
@@ -44,7 +44,7 @@ def run(names: list[str], scenarios: dict[str, Callable[[], Seen]]) -> None:
 
 
 async def run_async(names: list[str], scenarios: dict[str, Callable[[], Awaitable[Seen]]]) -> None:
-    """Do as ``run`` does."""
+    """Run asynchronous scenarios as ``run`` does."""
     for name in names:
         try:
             seen = await scenarios[name]()

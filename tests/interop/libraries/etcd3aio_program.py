@@ -1,4 +1,4 @@
-"""etcd3aio: gRPC by grpc.aio, over every endpoint in turn."""
+"""The scenarios for etcd3aio, which uses grpc.aio, run against each endpoint in turn."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SOON_S = 30.0
 
 
 class Program:
-    """The scenarios."""
+    """The scenarios, implemented with etcd3aio."""
 
     def __init__(self, given: Orders) -> None:
         self._given = given

@@ -1,4 +1,4 @@
-"""etcd3gw: the gateway's JSON over requests."""
+"""The scenarios for etcd3gw, which uses the JSON gateway through requests."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ class Program:
         return {"first": taken, "meanwhile": refused, "released": released, "later": later}
 
     def auth(self) -> Seen:
-        """Log in by hand, for which the library has no call."""
+        """Log in with a raw request, because the library has no call for it."""
         anonymous = refusal(lambda: self.client.get("mine/a"))
         url = self.client.get_url("/auth/authenticate")
         wrong = refusal(

@@ -1,4 +1,4 @@
-"""etcd3-py: the gateway's JSON, by etcd's own description of it; it also asks the lock service."""
+"""The scenarios for etcd3-py, which uses the JSON gateway, including its lock service."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Program:
         self.client = self.connect()
 
     def connect(self) -> Any:
-        """Return a client that knows the server's version, which it asks for within 0.3 s."""
+        """Return a client that has fetched the server's version, for which it allows only 0.3 s."""
         host, port = self._given.endpoints[-1]
         deadline = time.monotonic() + FIND_S
         while True:

@@ -1,6 +1,6 @@
-"""How a program that uses somebody's library reads its orders and tells what it saw.
+"""Argument parsing and result output for the programs that use third-party libraries.
 
-It needs nothing but the standard library, because the programs run without this project's packages.
+It needs only the standard library, because those programs run without this project's packages.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Seen = dict[str, Any]
 
 @dataclass(frozen=True)
 class Orders:
-    """Where the servers are, whom to trust, who to be, and what to do."""
+    """A program's arguments: the endpoints, the TLS files, the user, and the scenarios to run."""
 
     endpoints: list[tuple[str, int]]
     authority: str  # a file, as are the next two
@@ -52,7 +52,7 @@ def orders() -> Orders:
 
 
 def tell(name: str, scenario: Callable[[], Seen]) -> None:
-    """Run a scenario; what it raises is what it saw."""
+    """Run a scenario and print its result. An exception is printed as the result."""
     try:
         seen = scenario()
     except Exception as error:
