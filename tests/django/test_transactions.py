@@ -128,7 +128,7 @@ def test_a_read_only_block_does_not_block_writers(shop: Any) -> None:
         assert names(shop) == ["lamp"]
 
 
-def test_a_block_does_not_write_on_what_is_no_longer_true(shop: Any) -> None:
+def test_a_block_cannot_write_after_a_stale_read(shop: Any) -> None:
     with pytest.raises(OperationalError, match="changed since"), transaction.atomic():
         assert names(shop) == []
         put(connections["other"], "lamp")
@@ -136,7 +136,7 @@ def test_a_block_does_not_write_on_what_is_no_longer_true(shop: Any) -> None:
     assert names(shop) == ["lamp"]
 
 
-def test_foreign_keys_can_not_be_switched_off_within_a_block(shop: Any) -> None:
+def test_foreign_keys_cannot_be_switched_off_within_a_block(shop: Any) -> None:
     with transaction.atomic():
         assert not shop.disable_constraint_checking()
     assert shop.disable_constraint_checking()
@@ -145,11 +145,11 @@ def test_foreign_keys_can_not_be_switched_off_within_a_block(shop: Any) -> None:
     shop.enable_constraint_checking()
 
 
-def test_databases_for_tests_are_made_copied_and_dropped(shop: Any) -> None:
+def test_test_databases_are_created_cloned_and_dropped(shop: Any) -> None:
     creation, given = shop.creation, dict(shop.settings_dict)
     name = creation._create_test_db(verbosity=0, autoclobber=True)
     assert name == "test_shop"
-    assert creation._create_test_db(verbosity=0, autoclobber=True) == name  # anew
+    assert creation._create_test_db(verbosity=0, autoclobber=True) == name  # recreates it
     shop.close()
     shop.settings_dict["NAME"] = name
     try:
@@ -169,13 +169,13 @@ def test_databases_for_tests_are_made_copied_and_dropped(shop: Any) -> None:
         shop.settings_dict.update(given)
 
 
-def test_a_closed_connection_is_of_no_use(shop: Any) -> None:
+def test_a_closed_connection_is_not_usable(shop: Any) -> None:
     assert shop.is_usable()
     shop.connection.close()
     assert not shop.is_usable()
 
 
-def test_logs_tell_where_a_block_begins(shop: Any) -> None:
+def test_the_query_log_shows_where_a_block_begins(shop: Any) -> None:
     with CaptureQueriesContext(shop) as told, transaction.atomic():
         put(shop, "lamp")
     assert [one["sql"] for one in told] == [
@@ -185,7 +185,7 @@ def test_logs_tell_where_a_block_begins(shop: Any) -> None:
     ]
 
 
-def test_a_log_of_queries_asks_no_server(shop: Any) -> None:
+def test_the_query_log_formats_values_without_a_server(shop: Any) -> None:
     values = (None, 1, True, 2.5, "it's", b"\x01")
     told = shop.ops.last_executed_query(None, "VALUES (%s, %s, %s, %s, %s, %s)", values)
     assert told == "VALUES (NULL, 1, 1, 2.5, 'it''s', X'01')"
@@ -205,7 +205,7 @@ def test_batches_fit_into_a_request(shop: Any) -> None:
     assert shop.ops.bulk_batch_size(fields, [Row(5_000_000)]) == 1
 
 
-def test_an_unknown_way_to_begin_is_refused(shop: Any) -> None:
+def test_an_unknown_transaction_mode_is_refused(shop: Any) -> None:
     given, shop.settings_dict["OPTIONS"] = shop.settings_dict["OPTIONS"], {"transaction_mode": "x"}
     try:
         with pytest.raises(ImproperlyConfigured, match="one of DEFERRED, EXCLUSIVE, IMMEDIATE"):
@@ -227,7 +227,7 @@ def test_hosts_with_and_without_ports(host: str, port: Any, expected: str) -> No
     assert url_of({"HOST": host, "PORT": port, "NAME": "my shop"}) == expected
 
 
-def test_the_shell_is_told_of_everything_and_shows_nobody_the_password() -> None:
+def test_dbshell_passes_all_settings_and_keeps_the_password_off_the_command_line() -> None:
     options = {"cafile": "ca.pem"}
     given = {"HOST": "a,b", "PORT": "", "NAME": "shop", "USER": "ann", "PASSWORD": "secret"}
     command, environment = DatabaseClient.settings_to_cmd_args_env(

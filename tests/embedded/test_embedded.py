@@ -1,4 +1,4 @@
-"""Members inside this process: real threads, files and sockets."""
+"""Members that are embedded in this process, with real threads, files and sockets."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def alone(tmp_path: Path) -> Iterator[dqlite_py.Node]:
         yield started
 
 
-def test_it_is_a_database_like_sqlite3(alone: dqlite_py.Node) -> None:
+def test_a_node_behaves_like_sqlite3(alone: dqlite_py.Node) -> None:
     connection = alone.connect("app", create=True)
     with connection:
         connection.execute("CREATE TABLE t (a INTEGER PRIMARY KEY, b TEXT NOT NULL)")
@@ -80,7 +80,7 @@ def test_it_is_a_database_like_sqlite3(alone: dqlite_py.Node) -> None:
         connection.execute("SELECT 1", consistency="local")
 
 
-def test_reads_in_the_callers_thread_are_traced_and_judged_as_others(
+def test_direct_reads_are_traced_and_validated_like_other_reads(
     alone: dqlite_py.Node,
 ) -> None:
     with closing(alone.connect("app", create=True)) as connection:
@@ -106,7 +106,7 @@ def test_connections_take_the_arguments_of_sqlite3(alone: dqlite_py.Node) -> Non
     connection.close()
 
 
-def test_its_asyncio_twin_keeps_no_event_loop_waiting(alone: dqlite_py.Node) -> None:
+def test_an_asyncio_connection_does_not_block_its_event_loop(alone: dqlite_py.Node) -> None:
     slow = """WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)
         SELECT * FROM n LIMIT 300000"""
 
@@ -130,7 +130,7 @@ def test_its_asyncio_twin_keeps_no_event_loop_waiting(alone: dqlite_py.Node) -> 
     asyncio.run(use())
 
 
-def test_a_database_gets_another_quota(alone: dqlite_py.Node) -> None:
+def test_set_quota_changes_the_quota_of_a_database(alone: dqlite_py.Node) -> None:
     connection = alone.connect("app", create=True, autocommit=True)
     connection.execute("CREATE TABLE t (a)")
     alone.set_quota("app", 1)
@@ -143,7 +143,7 @@ def test_a_database_gets_another_quota(alone: dqlite_py.Node) -> None:
     connection.close()
 
 
-def test_sqlalchemy_takes_its_connections(alone: dqlite_py.Node) -> None:
+def test_sqlalchemy_accepts_in_process_connections(alone: dqlite_py.Node) -> None:
     alone.connect("app", create=True).close()
     engine = create_engine(
         "dqlite://", creator=lambda: alone.connect("app", isolation_level="SERIALIZABLE")
@@ -178,7 +178,9 @@ def test_local_reads_do_not_wait_for_the_member(alone: dqlite_py.Node) -> None:
         go_on.set()
 
 
-def test_three_in_one_process_go_on_while_their_leader_is_stopped(tmp_path: Path) -> None:
+def test_three_nodes_in_one_process_keep_serving_while_their_leader_is_stopped(
+    tmp_path: Path,
+) -> None:
     first = node(tmp_path).start()
     joined = first._config.member.listen_client_urls[0]
     nodes = [first, *(node(tmp_path, name, server=joined).start() for name in ("n2", "n3"))]
@@ -202,7 +204,7 @@ def test_three_in_one_process_go_on_while_their_leader_is_stopped(tmp_path: Path
     writing = threading.Thread(target=write)
     writing.start()
     assert half.wait(60.0)
-    first.stop()  # it founded the cluster and leads
+    first.stop()  # it bootstrapped the cluster and is the leader
     reached = len(told)
     eventually(lambda: len(told) > reached + 50, "writes go on", 60.0)
     first.start()
@@ -215,7 +217,7 @@ def test_three_in_one_process_go_on_while_their_leader_is_stopped(tmp_path: Path
     again = first.connect("app")
     assert [row[0] for row in again.execute("SELECT a FROM t ORDER BY a")] == told
     with pytest.raises(dqlite_py.OperationalError, match="stopped"):
-        connections[0].execute("SELECT 1")  # it belonged to the run before
+        connections[0].execute("SELECT 1")  # opened before the restart
     for one in nodes:
         one.stop()
     for one in nodes:  # a majority is not needed to start, so one thread can start them all
@@ -242,15 +244,15 @@ def test_starting_and_stopping_leaks_neither_thread_nor_file(tmp_path: Path) -> 
             connection.execute("INSERT INTO t VALUES ('never committed')")
         counts.append((threading.active_count(), open_files()))
     threads, files = zip(*counts[1:], strict=True)
-    # What other tests of this process have left behind may go at any moment.
+    # Threads and files that other tests have left in this process may disappear at any moment.
     assert threads[-1] <= threads[0]
     assert files[-1] <= files[0]
 
 
-def test_what_prevents_a_start_is_raised_to_the_caller(
+def test_start_errors_are_raised_to_the_caller(
     tmp_path: Path, alone: dqlite_py.Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "STOP_LIMIT_S", 0.1)  # for one that is still joining
+    monkeypatch.setattr(server, "STOP_LIMIT_S", 0.1)  # for a node that is still joining
     with pytest.raises(DataDirInUse):
         node(tmp_path).start()
     (taken,) = alone._config.member.listen_client_urls
@@ -271,12 +273,12 @@ def test_what_prevents_a_start_is_raised_to_the_caller(
 
 
 @pytest.mark.parametrize("has_callback", [False, True])
-def test_a_failure_is_told_to_the_application(tmp_path: Path, has_callback: bool) -> None:
+def test_a_failure_is_reported_to_the_application(tmp_path: Path, has_callback: bool) -> None:
     told: list[BaseException] = []
 
     def failed(error: BaseException) -> None:
         told.append(error)
-        one.stop()  # may be done here, and need not
+        one.stop()  # allowed in the callback, but not required
 
     one = node(tmp_path, failed=failed if has_callback else None).start()
     connection = one.connect("app", create=True)
@@ -299,7 +301,7 @@ def test_a_failure_is_told_to_the_application(tmp_path: Path, has_callback: bool
         assert one.ready(60.0)
 
 
-def test_the_process_stays_the_applications_and_ends_without_a_stop(tmp_path: Path) -> None:
+def test_a_node_changes_no_process_settings_and_exits_without_stop(tmp_path: Path) -> None:
     program = f"""if True:
         import gc, logging, signal, sys
         import dqlite_py
@@ -322,7 +324,7 @@ def test_the_process_stays_the_applications_and_ends_without_a_stop(tmp_path: Pa
     assert (found.returncode, found.stdout, told) == (0, "", [])
 
 
-def test_the_log_says_why_whatever_the_application_has_set_up(tmp_path: Path) -> None:
+def test_log_lines_show_their_fields_with_any_logging_configuration(tmp_path: Path) -> None:
     program = f"""
         import logging, sys
         import dqlite_py
@@ -338,7 +340,7 @@ def test_the_log_says_why_whatever_the_application_has_set_up(tmp_path: Path) ->
         assert 'setting=--enable-v2 reason="' in line
 
 
-def test_a_program_may_bring_its_own_copy_without_what_pip_knows_of_it() -> None:
+def test_a_bundled_copy_works_without_package_metadata() -> None:
     bundled = """
 import importlib.metadata as metadata
 

@@ -1,6 +1,6 @@
-"""A call within the process that one message was given up in is over, as one of gRPC is.
+"""Cancelling one message of an in-process call ends the whole call, as it does with gRPC.
 
-Otherwise every later answer would be taken for the one before it.
+Otherwise every later response would be matched with the wrong request.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PIECES = 6
 
 
 class Member:
-    """What a wire needs of a member: a loop in another thread, and two calls."""
+    """A stand-in for ``MemberThread``: an event loop in another thread, and two routes."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -58,7 +58,7 @@ class Member:
 
 
 async def give_up(work: Coroutine[Any, Any, Any]) -> None:
-    """Cancel ``work`` when the member has done its part, but before this loop has heard of it."""
+    """Cancel ``work`` after the member has responded, but before this loop has noticed."""
     task = asyncio.ensure_future(work)
     await asyncio.sleep(0)
     time.sleep(0.1)  # noqa: ASYNC251 - this loop is busy with something else
@@ -75,7 +75,7 @@ def play(scene: Any) -> None:
         member.end()
 
 
-def test_no_statement_gets_the_answer_of_one_given_up_before() -> None:
+def test_no_statement_gets_the_response_of_an_earlier_cancelled_one() -> None:
     async def scene(wire: AsyncInsideWire) -> None:
         stream: Stream = await wire.converse(TRANSACT, (), ())
         transaction = Transaction(cast("Any", None), sql_pb2.TransactRequest.Begin(), stream, 0)
@@ -94,7 +94,7 @@ def test_no_statement_gets_the_answer_of_one_given_up_before() -> None:
     play(scene)
 
 
-def test_no_rows_are_missing_after_a_fetch_given_up() -> None:
+def test_a_fetch_after_a_cancelled_one_fails_instead_of_skipping_rows() -> None:
     async def scene(wire: AsyncInsideWire) -> None:
         rows = Rows(stream=await wire.listen(QUERY, sql_pb2.QueryRequest(), ()))
         assert await rows.take(1) == [(0,)]

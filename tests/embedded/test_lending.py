@@ -1,4 +1,4 @@
-"""Functions of the program in its queries, which run where the program does."""
+"""Python functions in the queries of an embedded member, which run in the caller's thread."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.process
 
 
 class Longest:
-    """An aggregate as sqlite3 wants it."""
+    """An aggregate that returns the longest text."""
 
     def __init__(self) -> None:
         self.found = ""
@@ -72,7 +72,7 @@ def test_queries_call_functions_in_python(connection: Any) -> None:
 
 
 class Letters:
-    """A window function: how many there are in the rows that it stands on."""
+    """A window function that counts the letters in its current frame."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -89,13 +89,13 @@ class Letters:
     finalize = value
 
 
-def test_windows_move_by_functions_in_python(connection: Any) -> None:
+def test_queries_call_window_functions_in_python(connection: Any) -> None:
     connection.create_window_function("letters", 1, Letters)
     query = "SELECT letters(text) OVER (ORDER BY text ROWS 1 PRECEDING) FROM word"
     assert connection.execute(query).fetchall() == [(2,), (6,), (9,)]
 
 
-def test_a_query_with_functions_fails_for_its_own_reasons(connection: Any) -> None:
+def test_a_query_with_python_functions_reports_its_real_error(connection: Any) -> None:
     connection.create_function("same", 1, lambda value: value)
     connection.create_function("listed", 0, list)
     for query, reason in (
@@ -108,7 +108,7 @@ def test_a_query_with_functions_fails_for_its_own_reasons(connection: Any) -> No
             connection.execute(query).fetchall()
 
 
-def test_functions_return_whatever_is_a_buffer(connection: Any) -> None:
+def test_functions_may_return_any_contiguous_buffer(connection: Any) -> None:
     for made in (bytearray(b"ab"), memoryview(b"ab"), array("B", b"ab")):
         connection.create_function("made", 0, lambda made=made: made)
         assert connection.execute("SELECT made()").fetchone() == (b"ab",)
@@ -117,7 +117,7 @@ def test_functions_return_whatever_is_a_buffer(connection: Any) -> None:
         connection.execute("SELECT gaps()").fetchone()
 
 
-def test_too_many_rows_with_functions_are_refused_as_that(node: dqlite_py.Node) -> None:
+def test_an_oversized_result_with_python_functions_raises_data_error(node: dqlite_py.Node) -> None:
     numbers = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 300000)"
     with closing(node.connect("app", create=True)) as own:
         own.create_function("same", 1, lambda value: value)
@@ -125,7 +125,7 @@ def test_too_many_rows_with_functions_are_refused_as_that(node: dqlite_py.Node) 
             own.execute(f"{numbers} SELECT same(i) FROM n")
 
 
-def test_a_view_tells_of_the_connection_that_asks(connection: Any) -> None:
+def test_a_view_shows_the_counters_of_the_querying_connection(connection: Any) -> None:
     connection.execute("DROP VIEW IF EXISTS told")
     connection.execute("CREATE VIEW told AS SELECT last_insert_rowid(), changes()")
     connection.execute("INSERT INTO word(rowid, text) VALUES (70, 'x'), (71, 'y')")
@@ -133,14 +133,14 @@ def test_a_view_tells_of_the_connection_that_asks(connection: Any) -> None:
     assert connection.execute("SELECT * FROM told").fetchall() == [(71, 2)]
 
 
-def test_a_function_that_fails_ends_its_query_alone(connection: Any) -> None:
+def test_a_function_that_raises_fails_only_its_query(connection: Any) -> None:
     connection.create_function("broken", 0, lambda: 1 // 0)
     with pytest.raises(sqlite3.OperationalError, match="raised exception"):
         connection.execute("SELECT broken()").fetchall()
     assert connection.execute("SELECT count(*) FROM word").fetchone() == (3,)
 
 
-def test_a_function_is_taken_back(connection: Any) -> None:
+def test_a_function_can_be_unregistered(connection: Any) -> None:
     connection.create_function("own", 1, lambda _: "mine")
     assert connection.execute("SELECT own('a')").fetchone() == ("mine",)
     connection.create_function("own", 1, None)
@@ -148,7 +148,7 @@ def test_a_function_is_taken_back(connection: Any) -> None:
         connection.execute("SELECT own('a')")
 
 
-def test_other_connections_have_none_of_it(node: dqlite_py.Node) -> None:
+def test_other_connections_do_not_see_a_registered_function(node: dqlite_py.Node) -> None:
     with closing(node.connect("app", create=True)) as own, closing(node.connect("app")) as other:
         own.create_function("mine", 0, lambda: 1)
         assert own.execute("SELECT mine()").fetchone() == (1,)

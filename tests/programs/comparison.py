@@ -1,4 +1,4 @@
-"""Runs one random program on a cluster and on ``sqlite3``, and fails at the first difference."""
+"""A differential runner: one random program on a cluster and on sqlite3, compared step by step."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ REPLAYED_BYTES = 3 << 20  # the driver may be unable to replay a larger transact
 
 
 class Client:
-    """A connection to the cluster, its twin on the model, and a generator of steps for both."""
+    """A connection to the cluster, a matching one to the model, and a generator of their steps."""
 
     def __init__(self, stack, url, path, random):
         level = random.choice(("DEFERRED", None))
@@ -38,7 +38,7 @@ class Client:
 
 
 class Comparison:
-    """Two clients on different members take turns, between transactions, on one database."""
+    """Two clients on different members that alternate, between transactions, on one database."""
 
     def __init__(self, cluster, directory, seed, *, kills):
         self._cluster, self._seed, self._kills = cluster, seed, kills

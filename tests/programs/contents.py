@@ -11,7 +11,7 @@ TABLES = """SELECT name, type, wr FROM pragma_table_list WHERE schema = 'main'
 
 
 def typed(rows):
-    """Return rows in which 1 and 1.0 differ."""
+    """Pair each value with its type, so that 1 and 1.0 compare unequal."""
     return [tuple((type(value).__name__, value) for value in row) for row in rows]
 
 

@@ -53,7 +53,7 @@ class Step(NamedTuple):
 
 
 def perform(connection, step):
-    """Run a step on a blocking connection; return all that a program can see of it."""
+    """Run a step on a blocking connection, and return everything that a program can observe."""
     try:
         if step.sql in {COMMIT, ROLLBACK}:
             return getattr(connection, step.sql)(), connection.in_transaction
@@ -89,7 +89,7 @@ def program(seed, length, *, isolation_level="DEFERRED", large_bytes=400_000):
 
 
 class Generator:
-    """Chooses steps that suit the present state of ``model``, on which the caller runs them."""
+    """Chooses steps that suit the current state of ``model``, on which the caller runs them."""
 
     def __init__(self, random, model, large_bytes=400_000):
         self._random = random
@@ -252,7 +252,7 @@ class Generator:
             yield Step(f"SELECT * FROM {table}")
 
     def _undone_migration(self):
-        """Change the schema, undo that, and change it otherwise, so that its version recurs."""
+        """Change the schema, roll back, and make another change that reuses the schema version."""
         is_nested = self._model.in_transaction
         yield Step("SAVEPOINT undone" if is_nested else "BEGIN")
         for change in (self._schema_change, self._write, self._query):

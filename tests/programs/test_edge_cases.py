@@ -129,7 +129,7 @@ def test_a_repeated_commit_or_fetch_does_not_succeed_after_a_timeout(url):
     asyncio.run(scenario())
 
 
-def test_a_filtered_feed_asks_to_reread_a_table_that_a_migration_rebuilt(url):
+def test_a_filtered_feed_reports_reread_for_a_table_that_a_migration_rebuilt(url):
     with closing(dqlite_py.connect(url)) as connection:
         connection.execute("PRAGMA change_log = ON")
         connection.execute("CREATE TABLE item(a)")

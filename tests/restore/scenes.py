@@ -1,4 +1,4 @@
-"""Restores on simulated clusters."""
+"""Helpers that run restores on simulated clusters."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def requests_for(content: bytes, **begin: Any) -> list[pb.RestoreRequest]:
 
 
 async def send(member: Any, requests: list[pb.RestoreRequest]) -> pb.RestoreResponse:
-    """Send requests as the route does; return the last response."""
+    """Send requests as the Restore route does, and return the last response."""
     upload = member.sql.restores.upload()
     try:
         for request in requests:

@@ -195,7 +195,7 @@ VIRTUAL_TABLES = {  # the module, a row, and a condition that uses the index
 
 
 def with_bad_shadow_table(rng: random.Random, path: Path, module: str) -> bytes:
-    """Return a file whose b-trees are sound, but whose virtual table ``v`` makes no sense."""
+    """Return a file with intact b-trees whose virtual table ``v`` has a corrupt shadow table."""
     with closing(connect(path)) as connection:
         connection.execute(f"CREATE VIRTUAL TABLE v USING {module}")
         for _ in range(rng.choice((1, 3, 70))):

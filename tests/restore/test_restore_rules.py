@@ -43,7 +43,7 @@ def of_size(path: Path, size_bytes: int) -> bytes:
 
 
 def prepared(content: bytes) -> apsw.Connection:
-    """Return a connection to what the leader makes of a file."""
+    """Return a connection to the database that the leader prepares from an uploaded file."""
     files = scratch_files()
     files.create(UPLOAD).pwrite(content, 0)
     image = Image(files, is_over=bool)
@@ -89,7 +89,7 @@ def test_idempotency_keys_are_those_of_the_destination(tmp_path: Path) -> None:
     play_restore(tmp_path, scene)
 
 
-def test_a_feed_is_told_to_reread_after_a_restore_and_goes_on(tmp_path: Path) -> None:
+def test_a_feed_reports_reread_after_a_restore_and_continues(tmp_path: Path) -> None:
     async def scene(cluster) -> None:
         leader = leader_of(cluster)
         feeds = others_than(cluster, leader)[0].sql.feeds
@@ -120,7 +120,7 @@ def test_a_feed_is_told_to_reread_after_a_restore_and_goes_on(tmp_path: Path) ->
     play_restore(tmp_path, scene)
 
 
-def test_a_write_that_rests_on_earlier_reads_is_refused(tmp_path: Path) -> None:
+def test_a_write_based_on_reads_before_the_restore_is_refused(tmp_path: Path) -> None:
     async def scene(cluster) -> None:
         leader, content = leader_of(cluster), file_of(tmp_path / "file.db", SMALL)
         version = (await execute(leader, "CREATE TABLE t(a)")).version
@@ -325,7 +325,7 @@ def test_a_file_that_cannot_be_served_is_refused(script: str, reason: str, tmp_p
         prepared(file_of(tmp_path / "file.db", script))
 
 
-def test_an_index_beside_one_that_cannot_be_checked_is_rebuilt(tmp_path: Path) -> None:
+def test_an_index_next_to_one_that_cannot_be_checked_is_rebuilt(tmp_path: Path) -> None:
     script = """CREATE TABLE t(a, b); CREATE INDEX unknown ON t(a COLLATE backwards);
         CREATE INDEX i ON t(a); INSERT INTO t VALUES (1, 2);"""
     damaged = file_of(tmp_path / "file.db", script + EDIT.format("'CREATE INDEX i ON t(b)'", "i"))

@@ -1,4 +1,4 @@
-"""Requests to a server over plain HTTP, as anybody's program sends them."""
+"""A minimal HTTP client for the tests, which sends requests as an ordinary program would."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TIMEOUT_S = 60.0
 
 
 class Answer(NamedTuple):
-    """What came back."""
+    """The status, headers and body of an HTTP response."""
 
     status: int
     headers: Mapping[str, str]
@@ -30,7 +30,7 @@ class Answer(NamedTuple):
 
     @property
     def error(self) -> str:
-        """The one line of a request that was refused."""
+        """The one-line error message of a refused request."""
         said = self.json()
         assert list(said) == ["error"], self
         assert "\n" not in said["error"], self
@@ -43,14 +43,14 @@ def _headers(headers: Message) -> dict[str, str]:
 
 class _Stays(urllib.request.HTTPRedirectHandler):
     def redirect_request(self, *_: Any) -> None:
-        """Let the caller see where it is sent."""
+        """Do not follow redirects, so that the test can inspect them."""
 
 
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}), _Stays)
 
 
 def ask(endpoint: str, path: str, said: Any = None, **headers: str) -> Answer:
-    """GET, or POST what is said: bytes as they are, anything else as JSON."""
+    """Send a GET, or a POST if there is a body. Bytes are sent unchanged, anything else as JSON."""
     body = said if said is None or isinstance(said, bytes) else json.dumps(said).encode()
     named = {name.replace("_", "-"): value for name, value in headers.items()}
     request = urllib.request.Request(f"http://{endpoint}{path}", body, named)
@@ -62,7 +62,7 @@ def ask(endpoint: str, path: str, said: Any = None, **headers: str) -> Answer:
 
 
 def download(endpoint: str, path: str) -> bytes:
-    """GET a body that is no text."""
+    """Send a GET and return the binary body."""
     with OPENER.open(f"http://{endpoint}{path}", timeout=TIMEOUT_S) as answer:
         return bytes(answer.read())
 

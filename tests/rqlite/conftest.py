@@ -15,7 +15,7 @@ _numbers = count()
 
 @pytest.fixture(scope="package")
 def cluster() -> Iterator[Cluster]:
-    """Three servers."""
+    """A cluster of three voters."""
     with Cluster(size=3) as started:
         started.start().wait_voters()
         yield started

@@ -1,4 +1,4 @@
-"""rqlite's clients for Python, pyrqlite and its dialect of SQLAlchemy; prints what they saw."""
+"""A program that uses pyrqlite and its SQLAlchemy dialect, and prints what they observed."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 
 class Base(DeclarativeBase):
-    """Of the objects below."""
+    """The declarative base of the mapped class."""
 
 
 class Item(Base):
-    """One row."""
+    """A row of the test table."""
 
     __tablename__ = "py"
     id: Mapped[int] = mapped_column(primary_key=True)
@@ -25,7 +25,7 @@ class Item(Base):
 
 
 def main(endpoint: str) -> None:
-    """Write with one, read with the other."""
+    """Write through SQLAlchemy, then write and read through pyrqlite."""
     host, port = endpoint.split(":")
     engine = create_engine(f"rqlite+pyrqlite://{endpoint}/")
     Base.metadata.create_all(engine)

@@ -51,7 +51,7 @@ def file_of(script: str, path: Path) -> bytes:
 
 
 def contents_of(backup: bytes, tmp_path: Path) -> Any:
-    """Return what SQLite finds in a backup of any form."""
+    """Return the contents of a backup in any format, as SQLite reads them."""
     backup = gzip.decompress(backup) if backup.startswith(b"\x1f\x8b") else backup
     path = tmp_path / f"copy{len(list(tmp_path.iterdir()))}.db"
     if backup.startswith(b"SQLite"):

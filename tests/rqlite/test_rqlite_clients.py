@@ -1,4 +1,4 @@
-"""rqlite's own clients, unmodified, from their registries."""
+"""Tests with rqlite's own client libraries, unmodified."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.kit.toolchains import go_program, npm_packages, python_packages
 pytestmark = pytest.mark.process
 
 TIMEOUT_S: Final = 120.0
-BIG: Final = (1 << 53) + 1  # more than the numbers of the clients for Go and JavaScript hold
+BIG: Final = (1 << 53) + 1  # too large for the numbers of the Go and JavaScript clients
 REFUSED: Final = "UNIQUE constraint failed"
 
 
@@ -24,7 +24,7 @@ REFUSED: Final = "UNIQUE constraint failed"
 def endpoints(
     tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[list[str]]:
-    """Three servers, the leader last, so that clients have to find it; one in a quick run."""
+    """Three servers with the leader last, so that clients must find it; one in a quick run."""
     size = 3 if request.config.getoption("--long") else 1
     with Cluster(size=size, directory=tmp_path_factory.mktemp("rqlite")) as cluster:
         cluster.start().wait_voters()
@@ -33,13 +33,13 @@ def endpoints(
 
 
 def outcome(*command: str, **env: str) -> Any:
-    """Return what a program prints as its last line."""
+    """Run a program, and return the JSON on the last line of its output."""
     done = run(command, TIMEOUT_S, env={**os.environ, **env})
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout.splitlines()[-1])
 
 
-def test_pythons(endpoints: list[str]) -> None:
+def test_the_python_clients_work(endpoints: list[str]) -> None:
     path = os.pathsep.join([str(python_packages("pip/rqlite")), str(REPOSITORY)])
     program = sys.executable, "-m", "tests.rqlite.python_program", endpoints[0]
     seen = outcome(*program, PYTHONPATH=path)
@@ -49,14 +49,14 @@ def test_pythons(endpoints: list[str]) -> None:
 
 
 @pytest.mark.long
-def test_gos(endpoints: list[str]) -> None:
+def test_the_go_client_works(endpoints: list[str]) -> None:
     seen = outcome(str(go_program("rqlite_go", ".", build=True)), endpoints[0])
     assert REFUSED in seen.pop("refused")
     assert seen == {"servers": 3, "ids": [1, 2], "rows": [[1, "lamp", 3], [2, "Stühle", 4]]}
 
 
 @pytest.mark.long
-def test_javascripts(endpoints: list[str]) -> None:
+def test_the_javascript_client_works(endpoints: list[str]) -> None:
     program = str(npm_packages("npm/rqlite-js") / "program.js")
     seen = outcome("node", program, ",".join(endpoints))
     assert REFUSED in seen.pop("refused")

@@ -1,4 +1,4 @@
-"""No form of a request over HTTP takes time or memory beyond its size."""
+"""No kind of HTTP request takes time or memory out of proportion to its size."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ def values(*said: Any) -> list[Any]:
     return [None if kind is None else getattr(one, kind) for one, kind in kinds]
 
 
-def test_values_keep_what_they_are() -> None:
+def test_parameter_values_keep_their_types() -> None:
     least, most = -(1 << 63), (1 << 63) - 1
     said = [None, 1, least, most, 1.0, "é", [0, 255]]
     assert values(*said) == [None, 1, least, most, 1.0, "é", b"\0\xff"]
@@ -44,7 +44,7 @@ def test_values_keep_what_they_are() -> None:
     assert isinstance(values(1.0)[0], float)
 
 
-def test_a_statement_may_have_names() -> None:
+def test_a_statement_may_have_named_parameters() -> None:
     (one,) = statements(b'[["SELECT :a, $b", {"a": 1, "$b": null}]]')
     named = one.parameters[0].named
     assert {name: value.WhichOneof("kind") for name, value in named.items()} == {
@@ -84,13 +84,13 @@ def test_a_body_of_sql_is_a_script() -> None:
         *(b"[" * 100_000, b'[["SELECT ?", 1' + b"0" * 400 + b"]]", b"-- a comment"),
     ],
 )
-def test_what_is_no_statement_is_refused_in_one_line(body: bytes) -> None:
+def test_an_invalid_body_is_refused_in_one_line(body: bytes) -> None:
     with pytest.raises(Refused) as refused:
         statements(body)
     assert "\n" not in refused.value.text
 
 
-def test_values_in_a_list_of_their_own_are_shown_their_place() -> None:
+def test_values_in_a_nested_list_are_refused_with_a_hint() -> None:
     with pytest.raises(Refused, match="beside the statement"):
         statements(b'[["INSERT INTO t VALUES (?, ?)", ["lamp", 3]]]')
 
@@ -121,13 +121,13 @@ def test_pretty_is_the_same_in_more_lines(rows: list[Any], associative: bool) ->
     same, lines = written(rows, COLUMNS, associative=associative, pretty=True)
     assert same == plain
     assert "\n" not in line
-    # Two levels in, as it stands in an answer.
+    # The result is nested two levels deep in a response.
     wanted = json.dumps(plain, indent=4).replace("\n", "\n" + "    " * RowsWriter.DEPTH)
     assert lines == wanted
 
 
 @pytest.mark.parametrize("pretty", [False, True])
-def test_long_lists_of_bytes_come_in_pieces(pretty: bool) -> None:
+def test_long_byte_arrays_are_written_in_chunks(pretty: bool) -> None:
     blobs = [bytes(range(256)) * times for times in (1, 64, 65, 500)]
     result = RowsWriter(Writer(pretty=pretty, blob_array=True), COLUMNS, associative=False)
     text = result.rows([[1, blob] for blob in blobs]) + result.end({})
@@ -135,7 +135,7 @@ def test_long_lists_of_bytes_come_in_pieces(pretty: bool) -> None:
     assert max(map(len, pieces[1:])) <= 4 * LISTED_BYTES
     found = json.loads(b"".join(pieces))["values"]
     assert [bytes(numbers) for _, numbers in found] == blobs
-    assert text.count(b"\n") < 100  # a line for each byte would hold all others up
+    assert text.count(b"\n") < 100  # a line per byte would block the event loop
 
 
 def test_no_number_is_lost() -> None:
@@ -145,7 +145,7 @@ def test_no_number_is_lost() -> None:
     assert '9e999],[-9223372036854775807,"Infinity"],[0,-9e999]' in text
 
 
-def test_values_are_the_same_however_they_are_shown() -> None:
+def test_values_are_the_same_in_every_output_format() -> None:
     said = [
         *(None, (1 << 53) + 1, -(1 << 63), 0.1, -0.0, 5e-324, 1e16, 1e300, 1 / 3, 1e999, -1e999),
         *("", "\0\x01\x7f\x80\u2028\U0001f600", '"\\/\n', "null", "9e999", b"", b"\0\xff"),
@@ -191,7 +191,7 @@ def test_a_long_text_takes_no_memory_for_each_character() -> None:
         ("INTEGER", 1, 1),
     ],
 )
-def test_booleans_and_dates_are_of_columns_declared_so(
+def test_booleans_and_dates_are_converted_by_declared_type(
     declared: str, stored: Any, shown: Any
 ) -> None:
     found, _ = written([[stored]], [pb.Column(name="c", declared_type=declared)])
@@ -200,7 +200,7 @@ def test_booleans_and_dates_are_of_columns_declared_so(
 
 
 def test_a_statement_takes_little_more_memory_than_its_text() -> None:
-    # In a process of its own: protobuf's memory is none of Python's.
+    # Measure in a separate process, because tracemalloc does not see protobuf's memory.
     measured = """if True:
         from resource import RUSAGE_SELF, getrusage
         from dqlite_py.api.rqlite_json import script, statements
@@ -214,7 +214,7 @@ def test_a_statement_takes_little_more_memory_than_its_text() -> None:
     assert int(done.stdout) < 200_000 * 300 >> 10
 
 
-def test_durations_are_gos() -> None:
+def test_durations_use_the_syntax_of_go() -> None:
     options = Options.of("timeout=1m30.5s&db_timeout=500ms&level=none&freshness=1ns")
     assert (options.timeout_s, options.work_ms) == (90.5, 500)
     assert (options.consistency, options.staleness_ms) == (pb.BOUNDED, 1)

@@ -138,7 +138,7 @@ def test_the_statements_of_a_string_share_its_values(send: Send) -> None:
     assert column(send) == [1, 2, 3, 4, "?5", 6, 7, 8, 9, (1 << 63) - 1]
 
 
-def test_a_request_remembers_its_last_insert(send: Send) -> None:
+def test_last_insert_rowid_persists_within_a_request(send: Send) -> None:
     body = ["INSERT INTO t VALUES (7)", "nonsense", "SELECT last_insert_rowid(), changes()"]
     assert send("request", body).results[2]["values"] == [[4, 1]]
 

@@ -1,4 +1,4 @@
-"""SQL over plain HTTP on a real server, as rqlite speaks it."""
+"""rqlite's HTTP API for SQL, on a real server."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FRIEND = "http://friend.example"
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[str]:
-    """The address of a lone server, which lets the pages of one other site ask."""
+    """The address of a single server that allows cross-origin requests from one other site."""
     with Cluster(size=1) as cluster:
         cluster.members[0].command += [f"--cors={FRIEND}"]
         yield cluster.start().endpoints[0]
@@ -41,7 +41,7 @@ def basic(credentials: str) -> str:
     return f"Basic {base64.b64encode(credentials.encode()).decode()}"
 
 
-def test_who_knows_nothing_of_databases_has_one(server: str) -> None:
+def test_a_request_without_a_database_uses_main(server: str) -> None:
     assert query(server, "SELECT 1").results == [
         {"columns": ["1"], "types": ["integer"], "values": [[1]]}
     ]
@@ -52,7 +52,7 @@ def test_who_knows_nothing_of_databases_has_one(server: str) -> None:
     assert query(server, "SELECT * FROM t", "database=shop").results[0]["columns"] == ["a"]
 
 
-def test_each_statement_stands_for_itself_unless_they_are_a_transaction(server: str) -> None:
+def test_statements_commit_separately_unless_transaction_is_set(server: str) -> None:
     ask(server, "/db/execute", ["CREATE TABLE pair(id INTEGER PRIMARY KEY, v UNIQUE)"])
     said = [
         "INSERT INTO pair(v) VALUES (1)",
@@ -73,7 +73,7 @@ def test_each_statement_stands_for_itself_unless_they_are_a_transaction(server: 
     assert query(server, "SELECT v FROM pair").results[0]["values"] == [[11], [12]]
 
 
-def test_no_database_is_made_for_what_is_refused(server: str) -> None:
+def test_no_database_is_created_for_a_request_that_fails(server: str) -> None:
     insert = ["INSERT INTO lamp VALUES (?)", 1]
     made = "CREATE TABLE lamp(a)"
     for path, said in (
@@ -98,7 +98,7 @@ def test_a_long_blob_can_be_a_list(server: str) -> None:
     assert found[0]["values"] == [["a", [0] * 100_000, [1, 2]]]
 
 
-def test_a_timeout_is_for_the_whole_answer(server: str) -> None:
+def test_the_timeout_covers_the_whole_response(server: str) -> None:
     counts = (
         "WITH c(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM c LIMIT 300000) SELECT max(n) FROM c"
     )
@@ -106,7 +106,7 @@ def test_a_timeout_is_for_the_whole_answer(server: str) -> None:
     assert ask(server, "/db/query?timeout=1s", [counts] * 100).status == 504
 
 
-def test_statements_that_fail_hold_up_no_other(server: str) -> None:
+def test_failing_statements_do_not_affect_the_others(server: str) -> None:
     ask(server, "/db/execute", ["CREATE TABLE odd(a CHECK(a % 2))"])
     said: list[object] = [["INSERT INTO odd VALUES (?)", number] for number in range(20)]
     done = ask(server, "/db/execute", said).results
@@ -115,7 +115,7 @@ def test_statements_that_fail_hold_up_no_other(server: str) -> None:
     said = [["INSERT INTO odd VALUES (?)", 2 * number] for number in range(20_000)]
     done = ask(server, "/db/execute", [*said, "INSERT INTO odd VALUES (101)"]).results
     assert ["error" in one for one in done] == [True] * 20_000 + [False]
-    # What fails at the end of a request only is found, too.
+    # A failure that shows only at the commit is attributed to its statement too.
     child = "CREATE TABLE child(a REFERENCES pair_of(id) DEFERRABLE INITIALLY DEFERRED)"
     ask(server, "/db/execute", ["CREATE TABLE pair_of(id INTEGER PRIMARY KEY)", child])
     said = [
@@ -134,7 +134,7 @@ def test_each_error_is_that_of_its_own_statement(server: str) -> None:
     assert said == ["", 'near "bad": syntax', "no such column: b", 'near "nonsense": s', ""]
 
 
-def test_no_later_statement_mends_a_foreign_key(server: str) -> None:
+def test_a_later_statement_cannot_repair_a_deferred_foreign_key(server: str) -> None:
     child = "CREATE TABLE leaf(a REFERENCES tree(id) DEFERRABLE INITIALLY DEFERRED)"
     ask(server, "/db/execute", ["CREATE TABLE tree(id INTEGER PRIMARY KEY)", child])
     said = ["INSERT INTO leaf VALUES (1)", "INSERT INTO tree VALUES (1)"]
@@ -144,8 +144,8 @@ def test_no_later_statement_mends_a_foreign_key(server: str) -> None:
     assert ["error" in one for one in done] == [False] * 3
 
 
-def test_a_statement_that_is_refused_takes_back_no_other(server: str) -> None:
-    """Whatever it says of conflicts, and however far it has come."""
+def test_a_failing_statement_rolls_back_no_other(server: str) -> None:
+    """This holds whatever its conflict clause is, and however far it has run."""
     said = [
         "CREATE TABLE few(a INTEGER PRIMARY KEY CHECK(a < 9))",
         "fails",
@@ -174,7 +174,7 @@ def test_a_statement_that_is_refused_takes_back_no_other(server: str) -> None:
     ask(server, "/db/execute", ["PRAGMA change_log=OFF"])
 
 
-def test_what_takes_no_company_may_stand_among_others(server: str) -> None:
+def test_pragma_and_vacuum_may_appear_among_other_statements(server: str) -> None:
     said = ["CREATE TABLE kept(a)", "/**/PRAGMA change_log=ON", "INSERT INTO kept VALUES (1)"]
     said.append("\ufeffVACUUM")
     for path in ("/db/execute", "/db/request"):
@@ -217,7 +217,7 @@ def test_etcds_keys_can_be_queried(server: str) -> None:
     assert "error" in ask(server, "/db/execute?database=etcd", ["DELETE FROM kv"]).text
 
 
-def test_a_large_result_comes_in_pieces(server: str) -> None:
+def test_a_large_result_is_streamed_in_chunks(server: str) -> None:
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100000)"
     answer = query(server, f"{numbers} SELECT i, 'some text' AS t FROM n", "timings")
     assert answer.headers["transfer-encoding"] == "chunked"
@@ -230,7 +230,7 @@ def test_a_large_result_comes_in_pieces(server: str) -> None:
     assert broken.results[0]["error"] == "integer overflow"
 
 
-def test_what_waits_in_rqlites_queue_is_done_when_it_is_answered(server: str) -> None:
+def test_a_queued_write_is_committed_before_its_response(server: str) -> None:
     ask(server, "/db/execute", ["CREATE TABLE queued(a)"])
     numbers = [
         ask(server, f"/db/execute?queue{wait}", ["INSERT INTO queued VALUES (1)"]).json()
@@ -240,7 +240,7 @@ def test_what_waits_in_rqlites_queue_is_done_when_it_is_answered(server: str) ->
     assert query(server, "SELECT count(*) FROM queued").results[0]["values"] == [[2]]
 
 
-def test_foreign_keys_hold_for_who_asks_for_them(server: str) -> None:
+def test_foreign_keys_are_enforced_only_on_request(server: str) -> None:
     tables = ["CREATE TABLE p(id INTEGER PRIMARY KEY)", "CREATE TABLE c(p REFERENCES p)"]
     ask(server, "/db/execute", tables)
     (held,) = ask(server, "/db/execute?foreign_keys", ["INSERT INTO c VALUES (1)"]).results
@@ -255,7 +255,7 @@ def test_foreign_keys_hold_for_who_asks_for_them(server: str) -> None:
     assert "error" not in ask(server, "/db/execute?foreign_keys=on", said[1:]).results[0]
 
 
-def test_a_dump_goes_in_and_a_file_comes_out(server: str, tmp_path: Path) -> None:
+def test_a_dump_is_loaded_and_a_backup_is_downloaded(server: str, tmp_path: Path) -> None:
     with closing(sqlite3.connect(":memory:")) as old:
         old.execute("CREATE TABLE note(text)")
         old.execute("INSERT INTO note VALUES ('a;b')")
@@ -304,14 +304,14 @@ def test_clients_find_the_leader(server: str) -> None:
         ("/db/execute", [["SELECT ?", "x" * (3 << 20)]], 413),
     ],
 )
-def test_what_can_not_be_served_is_told_in_one_line(
+def test_an_invalid_request_gets_its_status_and_a_one_line_error(
     server: str, path: str, said: object, status: int
 ) -> None:
     answer = ask(server, path, said)
     assert (answer.status, bool(answer.error)) == (status, True)
 
 
-def test_slips_are_told_with_what_to_write(server: str) -> None:
+def test_common_mistakes_get_a_hint(server: str) -> None:
     assert ask(server, "/readyz?timeout=soon").status == 400
     assert ask(server, "/readyz?sync&timeout=30s").status == 200
     assert "leader move" in ask(server, "/leader", b"").error
@@ -322,7 +322,7 @@ def test_slips_are_told_with_what_to_write(server: str) -> None:
     assert "`transaction`" in begun["error"]
 
 
-def test_pages_of_other_sites_may_not_ask(server: str) -> None:
+def test_cross_origin_requests_are_refused(server: str) -> None:
     ask(server, "/db/execute", ["CREATE TABLE mine(a)"])
     write = b'["INSERT INTO mine VALUES (1)"]'
     for headers in (
@@ -339,13 +339,15 @@ def test_pages_of_other_sites_may_not_ask(server: str) -> None:
     for path in ("/db/query?q=SELECT+*+FROM+mine", "/db/backup", "/db/changes"):
         rebound = ask(server, path, Host="other.example", Accept_Language="en")
         assert (rebound.status, "--host-whitelist" in rebound.error) == (403, True)
-    assert query(server, "SELECT * FROM mine", Host="other.example").status == 200  # a program
+    assert query(server, "SELECT * FROM mine", Host="other.example").status == 200  # not a browser
     assert query(server, "SELECT * FROM mine", Accept_Language="en").status == 200
     for own in (f"http://{server}", FRIEND):
         assert ask(server, "/db/execute", write, Origin=own, Content_Type=FORM).status == 200
 
 
-def test_users_have_their_rights(server: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_permissions_apply_to_http_requests(
+    server: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     ask(server, "/db/execute", ["CREATE TABLE secret(a)"])
     with UserClient(server) as users:
         users.call(grant("as", b"dqlite/sql/main", kind=READ), found(users))

@@ -1,4 +1,4 @@
-"""What a request is told when its leader is lost on the way."""
+"""The results of an HTTP request whose leader is lost while it runs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.web_client import RecordedAnswer
 
 
-def test_each_statement_has_a_result_when_nobody_knows_the_outcome() -> None:
+def test_each_statement_has_a_result_when_the_outcome_is_unknown() -> None:
     asked: list[int] = []
 
     async def run(_path: str, request: pb.ExecuteRequest) -> Any:

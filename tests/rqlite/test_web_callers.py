@@ -1,4 +1,4 @@
-"""Who asks over plain HTTP, on a replica of one."""
+"""Authentication and origin checks for HTTP clients, on a single-member replica."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def site() -> SingleAuth:
     return site
 
 
-def test_a_password_is_looked_at_once(site: SingleAuth) -> None:
+def test_a_password_is_verified_only_once(site: SingleAuth) -> None:
     callers, alice = WebCallers(site.auth, ()), basic("alice:wonder")
 
     async def many() -> set[object]:
@@ -48,7 +48,7 @@ def test_a_password_is_looked_at_once(site: SingleAuth) -> None:
     assert token(site, callers, alice) != first
 
 
-def test_a_changed_password_ends_what_was_known(site: SingleAuth) -> None:
+def test_a_password_change_invalidates_the_cached_login(site: SingleAuth) -> None:
     callers, alice = WebCallers(site.auth, ()), basic("alice:wonder")
     token(site, callers, alice)
     site.change(rpc.AuthUserChangePasswordRequest(name="alice", password="other"), site.root)
@@ -58,16 +58,16 @@ def test_a_changed_password_ends_what_was_known(site: SingleAuth) -> None:
     assert token(site, callers, basic("alice:other"))
 
 
-def test_without_users_a_password_says_nothing(site: SingleAuth) -> None:
+def test_a_password_is_ignored_while_authentication_is_off(site: SingleAuth) -> None:
     callers = WebCallers(site.auth, ())
     site.change(rpc.AuthDisableRequest(), site.root)
     assert token(site, callers, basic("alice:wrong")) == ""
 
 
 @pytest.mark.parametrize("said", ["Basic", "Basic !", "Basic YWxpY2U=", "basic /w=="])
-def test_what_are_no_credentials_is_refused(site: SingleAuth, said: str) -> None:
+def test_malformed_credentials_are_refused(site: SingleAuth, said: str) -> None:
     asked = request("/db/query", headers={"authorization": said})
-    if said == "Basic":  # a token like any other, and good for nobody
+    if said == "Basic":  # treated as a token, which is invalid
         assert token(site, WebCallers(site.auth, ()), asked) == said
         return
     with pytest.raises(Refused, match="NAME:PASSWORD"):
@@ -81,16 +81,16 @@ def test_what_are_no_credentials_is_refused(site: SingleAuth, said: str) -> None
         ("http://[::1]:2379", "[::1]:2379", True),
         ("http://localhost:2379", "localhost:2379", True),
         ("http://db.example:2379", "db.example:2379", True),
-        ("https://proxy.example", "proxy.example", True),  # a certificate bears the name
-        ("http://site.example", "10.0.0.1:2379", True),  # of --cors
-        ("http://other.example:2379", "other.example:2379", False),  # its owner leads it here
+        ("https://proxy.example", "proxy.example", True),  # TLS has verified the name
+        ("http://site.example", "10.0.0.1:2379", True),  # allowed by --cors
+        ("http://other.example:2379", "other.example:2379", False),  # DNS rebinding
         ("http://other.example", "10.0.0.1:2379", False),
         ("http://10.0.0.2:2379", "10.0.0.1:2379", False),
         ("http://[", "[", False),
         ("null", "", False),
     ],
 )
-def test_a_page_may_ask_if_it_can_only_be_of_this_server(
+def test_an_origin_is_accepted_only_if_it_is_this_server_or_allowed(
     site: SingleAuth, origin: str, host: str, may_ask: bool
 ) -> None:
     callers = WebCallers(site.auth, ("*", "http://site.example"), ("db.example", "*"))
@@ -104,7 +104,9 @@ def test_a_page_may_ask_if_it_can_only_be_of_this_server(
 
 
 @pytest.mark.parametrize("host", ["other.example:2379", "other.example", "[", ""])
-def test_a_browser_reads_under_no_name_that_others_may_own(site: SingleAuth, host: str) -> None:
+def test_a_browser_cannot_read_under_a_host_name_that_others_may_own(
+    site: SingleAuth, host: str
+) -> None:
     callers = WebCallers(site.auth, ("*", "http://site.example:81"), ("db.example", "*"))
 
     def ask(host: str, **headers: str) -> None:
@@ -114,8 +116,8 @@ def test_a_browser_reads_under_no_name_that_others_may_own(site: SingleAuth, hos
 
     with pytest.raises(Refused, match="--host-whitelist"):
         ask(host, accept_language="en")
-    ask(host)  # a program
+    ask(host)  # not a browser
     ask(host, accept_language="*", sec_fetch_mode="cors")  # Node.js
-    ask(host, accept_language="en", sec_fetch_mode="cors", sec_fetch_site="same-origin")  # by TLS
+    ask(host, accept_language="en", sec_fetch_mode="cors", sec_fetch_site="same-origin")  # over TLS
     for ours in ("db.example:2379", "10.0.0.1:2379", "[::1]:2379", "localhost", "site.example:81"):
         ask(ours, accept_language="en")

@@ -73,7 +73,7 @@ def test_queries_on_the_keyspace_do_not_use_the_readers_of_key_lists(tmp_path: P
     play_sql(tmp_path, scene)
 
 
-def test_unread_backups_leave_places_for_snapshots_members_and_tenants(tmp_path: Path) -> None:
+def test_unread_backups_leave_slots_for_snapshots_members_and_tenants(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
         await leader.replica.databases.create("other")
@@ -128,7 +128,7 @@ def test_a_long_sql_write_does_not_hold_up_the_checkpoints_of_keys(tmp_path: Pat
     play_sql(tmp_path, scene)
 
 
-def test_a_flood_of_requests_is_refused_and_leaves_room(
+def test_a_flood_of_requests_is_refused_and_leaves_capacity_for_other_tenants(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "REQUESTS_BYTES", 20 * admission.REQUEST_OVERHEAD_BYTES)
@@ -225,7 +225,7 @@ def test_a_user_with_many_writes_does_not_keep_another_waiting(
     play_sql(tmp_path, scene)
 
 
-def test_one_user_gets_half_of_the_places_for_restores(tmp_path: Path) -> None:
+def test_one_user_gets_half_of_the_restore_slots(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
         enable_users(leader)
@@ -284,7 +284,7 @@ def test_open_transactions_share_one_bound_on_their_pages(
     play_sql(tmp_path, scene)
 
 
-def test_feeds_of_one_database_leave_places_for_others(
+def test_feeds_of_one_database_leave_slots_for_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "MAX_FEEDS", 4)

@@ -1,4 +1,4 @@
-"""A leader of the first release does what a client's connection asks, or nothing."""
+"""A leader of the first release honours a client's connection state, or the request is refused."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def calls_of(member: SimReplica) -> dict[str, Callable[[bytes], Awaitable[bytes]
 
 
 def make_older(leader: SimReplica) -> None:
-    """Let it know only the calls that the first release had."""
+    """Remove the peer calls that the first release did not have from the leader."""
     calls = calls_of(leader)
     for name in [name for name in calls if name.endswith(AS_CONNECTION)]:
         del calls[name]
 
 
-def test_what_an_older_leader_would_pass_over_is_refused(tmp_path: Path) -> None:
+def test_connection_state_that_an_older_leader_would_ignore_is_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
@@ -53,7 +53,7 @@ def test_what_an_older_leader_would_pass_over_is_refused(tmp_path: Path) -> None
     play_sql(tmp_path, scene)
 
 
-def test_a_transaction_there_goes_on_behind_what_is_refused(tmp_path: Path) -> None:
+def test_a_transaction_on_an_older_leader_continues_after_a_refusal(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         make_older(leader)
@@ -70,7 +70,7 @@ def test_a_transaction_there_goes_on_behind_what_is_refused(tmp_path: Path) -> N
     play_sql(tmp_path, scene)
 
 
-def test_what_has_failed_there_in_another_way_is_not_sent_again(tmp_path: Path) -> None:
+def test_a_call_that_failed_for_another_reason_is_not_resent(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
 

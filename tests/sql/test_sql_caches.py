@@ -51,7 +51,7 @@ async def on_a_reader(member, sql):
     return (await member.replica.databases.read(NAME, run))[0]
 
 
-# --- what a cache shows -------------------------------------------------------------------------
+# --- observers of the caches ----------------------------------------------------------------------
 async def column_names(member):
     request = pb.QueryRequest(database=NAME, statement=statement(ALL))
     responses = []

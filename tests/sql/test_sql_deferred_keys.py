@@ -1,4 +1,4 @@
-"""``PRAGMA defer_foreign_keys`` is for one request, though others share its transaction."""
+"""``PRAGMA defer_foreign_keys`` applies to one request, although others share its transaction."""
 
 from __future__ import annotations
 

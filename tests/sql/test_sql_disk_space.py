@@ -1,4 +1,4 @@
-"""Which writes a full disk or a quota refuses, and which members' disks count."""
+"""The writes that a full disk or a quota refuses, and the members whose disks count."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def with_table(folder: Path, scene: Scene) -> None:
 
 
 async def leave(member: Any, available_bytes: int) -> None:
-    """Let a member's disk have so much available, and wait until the leader knows."""
+    """Set the available space on a member's disk, and wait until the leader has learned of it."""
     if isinstance(member, SimReplica):
         await member.replica.checkpoint()
     source = member.replica if isinstance(member, SimReplica) else member.witness

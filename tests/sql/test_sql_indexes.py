@@ -1,4 +1,4 @@
-"""Users' indexes on etcd's keyspace: found by queries, replicated, and nothing to etcd's side."""
+"""Users' indexes on etcd's keyspace: queries use them, they replicate, and etcd is unaffected."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def hashes(cluster: SimCluster) -> list[int]:
     return [(await member.kv.hash_kv(request)).hash for member in cluster.members]
 
 
-def test_an_index_finds_what_a_scan_does(tmp_path: Path) -> None:
+def test_an_index_returns_the_same_rows_as_a_scan(tmp_path: Path) -> None:
     terms = [
         *(f"{{}} {operator} 3" for operator in ("=", "<", "<=", ">", ">=", "<>")),
         *("{} = '3'", "{} = 'x'", "{} > 'a'", "{} = x'78'", "{} < x'78'", "{} >= x'00'"),
@@ -108,7 +108,7 @@ def test_an_index_is_replicated_and_changes_nothing_for_etcd(tmp_path: Path) -> 
     play_keys(tmp_path, scene)
 
 
-def test_who_may_make_an_index_and_when(tmp_path: Path) -> None:
+def test_creating_an_index_needs_root_space_and_a_single_statement(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         assert "one statement" in await change(leader, CREATE, CREATE)

@@ -54,7 +54,8 @@ class Clients:
                 prefix = f"{self.version}:seq:{rng.randbytes(16).hex()}:"
             self.sent.append((f"{prefix}{number:016x}", rng.choice((0, 0, 3000))))
             request = self.sent[-1]
-            for _ in range(rng.choice((0, 1, 3, 3))):  # with none, its only copy comes late
+            # With zero attempts, the only copy arrives late.
+            for _ in range(rng.choice((0, 1, 3, 3))):
                 if await self.send(*request) != "lost":
                     break
             await self.send(*rng.choice(self.sent[-rng.choice((4, 100)) :]))

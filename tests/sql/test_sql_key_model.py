@@ -30,7 +30,7 @@ class Request(NamedTuple):
     user: str
     response: bytes
     is_commit: bool
-    client: str = ""  # of a sequenced key
+    client: str = ""  # set for a sequenced key
     number: int = 0
 
     @property
@@ -69,11 +69,11 @@ class Leader:
         self.newest = 1
         self.has_written = False
         self.executed: set[str] = set()
-        self.highest: dict[str, int] = {}  # the number that each client has executed
+        self.highest: dict[str, int] = {}  # the highest number that each client has executed
 
     @property
     def is_adopted(self) -> bool:
-        """Whether today's version has written to the table. Until then nothing keeps the order."""
+        """Whether the current version has written to the table. Until then no order is enforced."""
         return bool(self.session.execute("SELECT 1 FROM sqlite_schema WHERE type = 'trigger'").get)
 
     def end_entry(self, entries: int = 1) -> None:

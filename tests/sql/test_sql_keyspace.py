@@ -21,7 +21,7 @@ from tests.kit.sql_cluster import SqlCluster, SqlReplica, answer_to, statement
 
 
 async def ask(member: SimReplica, sql: str, caller: Caller | None = None, **fields: Any) -> Any:
-    """Return the rows of a query over the keyspace, or the name of its error."""
+    """Return the rows of a query over the keyspace, or the message of its error."""
     assert isinstance(member, SqlReplica)
     request = pb.QueryRequest(database="etcd", statement=statement(sql), **fields)
     rows, head = await answer_to(member, request, caller)
@@ -49,7 +49,7 @@ def test_keys_and_their_json_at_any_revision(tmp_path: Path) -> None:
             ("/other", "plain"),
             (b"\xff", b"\xfe"),
         ]
-        assert _json(b"[" * 100_000) is None  # deeper than anybody reads
+        assert _json(b"[" * 100_000) is None  # nested too deeply
         assert _json('{"ä": 1}'.encode("utf-16-le")) is None
         total = "SELECT sum(json ->> 'n') FROM {} WHERE key GLOB '/pods/*'"
         assert await ask(member, total.format("kv")) == [10 + 0 + 3 + 4]
@@ -93,7 +93,7 @@ def test_keys_and_their_json_at_any_revision(tmp_path: Path) -> None:
         "key IS NULL",
     ],
 )
-def test_a_term_on_the_key_finds_what_a_scan_does(tmp_path: Path, term: str) -> None:
+def test_a_condition_on_the_key_returns_the_same_rows_as_a_scan(tmp_path: Path, term: str) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         scanned = (
@@ -104,7 +104,7 @@ def test_a_term_on_the_key_finds_what_a_scan_does(tmp_path: Path, term: str) -> 
     play_keys(tmp_path, scene)
 
 
-def test_nothing_else_of_the_database_is_within_reach(tmp_path: Path) -> None:
+def test_etcds_internal_tables_are_not_accessible(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         for table in ("auth_users", "revisions", "meta", "main.auth_tokens"):
@@ -132,7 +132,7 @@ def test_a_user_sees_the_keys_that_it_may_read(tmp_path: Path) -> None:
             await leader.kv.put(rpc.PutRequest(key=key, lease=lease))
         leader.machine.auth._take(state)
         query = "SELECT id FROM leases"
-        for name, found in (("ann", [1]), ("root", [1, 2])):  # as LeaseLeases judges
+        for name, found in (("ann", [1]), ("root", [1, 2])):  # the same rule as for LeaseLeases
             assert await ask(leader, query, Caller(name, 1), consistency=pb.LOCAL) == found
         for name, count in (("ann", 2), ("root", 6)):
             for table in ("kv", "kv_at(10)"):
@@ -142,7 +142,7 @@ def test_a_user_sees_the_keys_that_it_may_read(tmp_path: Path) -> None:
     play_keys(tmp_path, scene)
 
 
-def test_what_is_not_committed_is_never_seen(tmp_path: Path) -> None:
+def test_uncommitted_keys_are_never_visible(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         isolate(cluster, old)

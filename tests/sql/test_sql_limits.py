@@ -1,4 +1,4 @@
-"""How long statements may take, by their own work."""
+"""Time limits for statements, which are measured in CPU time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ENDLESS = """INSERT INTO t(b) WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT 
     SELECT count(*) FROM r"""
 
 
-def test_only_work_counts() -> None:
+def test_only_cpu_time_counts() -> None:
     used_s = [7.0]
     for asked_ms, limit_s in ((0, 5.0), (9000, 5.0), (2000, 2.0)):
         work = Work(asked_ms, 5.0, lambda: used_s[0])
@@ -27,7 +27,7 @@ def test_only_work_counts() -> None:
         work.begin()
         assert not work.is_over()
         work.begin_when_asked()
-        used_s[0] += 9.0  # nobody has looked yet
+        used_s[0] += 9.0  # counting starts at the first check
         assert not work.is_over()
         used_s[0] += limit_s + 0.1
         assert work.is_over()
@@ -36,14 +36,14 @@ def test_only_work_counts() -> None:
         assert work.is_over()
 
 
-def test_a_statement_that_works_too_long_is_undone(tmp_path: Path) -> None:
+def test_a_statement_that_exceeds_its_cpu_time_is_rolled_back(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         answer = await execute(leader, "INSERT INTO t(b) VALUES(1)", ENDLESS, timeout_ms=50)
         assert (answer.error.code, answer.error.statement) == (INTERRUPTED, 1)
         assert answer.error.message == "interrupted: the statement took too long"
         talk = Talk(leader)
-        await talk.begin()  # what a request may take is nothing to the next one
+        await talk.begin()  # a request's limit does not carry over to the next
         assert not (await talk.execute("INSERT INTO t(b) VALUES(2)")).HasField("error")
         assert not (await talk.commit()).HasField("error")
         assert (await query(leader, COUNT))[0] == [1]

@@ -1,4 +1,4 @@
-"""Keys of requests on a database that is seldom written, in a cluster that is busy elsewhere."""
+"""Idempotency keys on a rarely written database, in a cluster that is otherwise busy."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.sql.test_sql_service import COUNT, play_sql
 INSERT = "INSERT INTO t(b) VALUES('x') RETURNING a"
 
 
-def test_a_new_request_is_taken_for_new_after_a_long_silence(
+def test_a_new_key_is_accepted_after_a_long_idle_period(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keys, "KEPT_ENTRIES", 20)
@@ -24,7 +24,7 @@ def test_a_new_request_is_taken_for_new_after_a_long_silence(
         leader = leader_of(cluster)
         await execute(leader, INSERT, idempotency_key=f"{(await query(leader, COUNT))[1]}:first")
         await put_many(leader, "k", 50, 10)
-        _, version = await query(leader, COUNT)  # told to two clients in this moment
+        _, version = await query(leader, COUNT)  # two clients get this same version
         await execute(leader, INSERT, idempotency_key=f"{version}:one")
         answer = await execute(leader, INSERT, idempotency_key=f"{version}:other")
         assert answer.results[0].rows[0].values[0].integer == 3

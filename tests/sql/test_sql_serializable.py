@@ -1,4 +1,4 @@
-"""What a client has read still holds when it writes: judged by table, and no more is refused."""
+"""Serializability: a write is refused if, and only if, a table that it has read has changed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ APPEND = "UPDATE {} SET list = list || ' ' || ?"
 SCHEMA = [
     *(f"CREATE TABLE {name}(list)" for name in LISTS),
     *(f"INSERT INTO {name} VALUES('')" for name in LISTS),
-    # Whoever appends to c appends to d, and whoever reads both through a view reads them.
+    # A trigger copies each append from c to d, and the view reads both a and b.
     """CREATE TRIGGER copied AFTER UPDATE ON c BEGIN
     UPDATE d SET list = list || substr(new.list, length(old.list) + 1); END""",
     "CREATE VIEW both AS SELECT a.list || ',' || b.list AS lists FROM a, b",
@@ -34,7 +34,7 @@ SCHEMA = [
 
 
 async def read(member: SimReplica, sql: str, **fields: Any) -> tuple[Any, pb.Read]:
-    """Return the first row of a query, and what a client remembers of it."""
+    """Return the first row of a query, and the read record that a client would store."""
     assert isinstance(member, SqlReplica)
     request = pb.QueryRequest(database=NAME, statement=statement(sql), **fields)
     if random.Random(sql).random() < 0.5:
@@ -45,7 +45,7 @@ async def read(member: SimReplica, sql: str, **fields: Any) -> tuple[Any, pb.Rea
     return rows[0], pb.Read(version=answer.version, tables=answer.tables.names)
 
 
-def test_only_who_has_read_the_table_is_refused(tmp_path: Path) -> None:
+def test_only_clients_that_read_the_written_table_are_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
@@ -59,16 +59,17 @@ def test_only_who_has_read_the_table_is_refused(tmp_path: Path) -> None:
             answer = await execute(follower, f"UPDATE {writes} SET list = 1", reads=reads)
             return int(answer.error.code)
 
-        assert await skewed([of_a], "b") == 0  # nobody has written a
+        assert await skewed([of_a], "b") == 0  # a is unchanged
         assert await skewed([of_b], "a") == BUSY_SNAPSHOT
-        assert await skewed([of_a], "c") == 0  # and nobody has since
+        assert await skewed([of_a], "c") == 0  # a is still unchanged
         assert await skewed([of_d], "a") == BUSY_SNAPSHOT  # by the trigger
         assert await skewed([pb.Read(version=of_a.version)], "a") == BUSY_SNAPSHOT
         for reads, hold in (([of_a], True), ([of_a, of_b], False), ([], False)):
             talk = Talk(follower)
             assert (await talk.begin(reads=reads)).reads_hold is hold
             await talk.give_up()
-        await execute(leader, "CREATE TABLE e(x)")  # any statement may read otherwise after it
+        # A schema change counts as a write to every table.
+        await execute(leader, "CREATE TABLE e(x)")
         assert await skewed([of_a], "a") == BUSY_SNAPSHOT
         _, of_a = await read(follower, "SELECT list FROM a")
         assert await skewed([of_a], "b") == 0
@@ -79,7 +80,9 @@ def test_only_who_has_read_the_table_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "failing", ["INSERT INTO e VALUES(?)", "INSERT OR FAIL INTO e VALUES(?), (7)"]
 )
-def test_what_a_refused_statement_has_left_counts_as_written(tmp_path: Path, failing: str) -> None:
+def test_partial_effects_of_a_failed_statement_count_as_writes(
+    tmp_path: Path, failing: str
+) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await execute(leader, "CREATE TABLE e(x PRIMARY KEY)", "CREATE TABLE f(x)")
@@ -99,7 +102,7 @@ def test_what_a_refused_statement_has_left_counts_as_written(tmp_path: Path, fai
     play_sql(tmp_path, scene)
 
 
-def test_a_new_leader_refuses_what_it_does_not_know(tmp_path: Path) -> None:
+def test_a_new_leader_refuses_reads_from_before_its_leadership(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await execute(leader, *SCHEMA)
@@ -116,7 +119,7 @@ def test_a_new_leader_refuses_what_it_does_not_know(tmp_path: Path) -> None:
 
 
 class Programs:
-    """Clients that read, then write what rests on it, and a record of what they were told."""
+    """Clients that read and then write based on those reads, with a history of their results."""
 
     def __init__(self, cluster: SimCluster, seed: int) -> None:
         self._cluster = cluster
@@ -186,9 +189,7 @@ class Programs:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_transactions_that_rest_on_what_they_read_are_serializable(
-    tmp_path: Path, seed: int
-) -> None:
+def test_transactions_that_declare_their_reads_are_serializable(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         await execute(leader_of(cluster), *SCHEMA)
         programs = Programs(cluster, seed)
@@ -202,7 +203,7 @@ def test_transactions_that_rest_on_what_they_read_are_serializable(
         assert found.kinds() == set()
         told = [event.type for event in programs.events]
         assert told.count(OK) > 60
-        assert told.count(FAIL) > 10  # else nothing was in anybody's way
+        assert told.count(FAIL) > 10  # otherwise there was too little contention
         await assert_identical(cluster)
 
     play_sql(tmp_path, scene, seed=seed)

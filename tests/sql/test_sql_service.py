@@ -1,4 +1,4 @@
-"""The SQL service on simulated clusters: what its answers promise, whatever the members do."""
+"""The guarantees of the SQL service's responses, on simulated clusters with faults."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def play_sql(folder: Path, scene: Any, **options: Any) -> None:
     play(folder, with_table, kind=SqlCluster, **options)
 
 
-def test_a_request_takes_effect_wholly_or_not(tmp_path: Path) -> None:
+def test_a_request_is_atomic(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
@@ -71,7 +71,7 @@ def test_a_request_takes_effect_wholly_or_not(tmp_path: Path) -> None:
     play_sql(tmp_path, scene)
 
 
-def test_what_is_too_much_for_an_entry_is_refused_with_the_limit(tmp_path: Path) -> None:
+def test_a_transaction_above_the_size_limit_is_refused_with_that_limit(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         for member in (leader, others_than(cluster, leader)[0]):
@@ -101,8 +101,8 @@ def test_one_request_that_ends_the_transaction_does_not_harm_its_neighbours(
     play_sql(tmp_path, scene)
 
 
-def test_increments_that_rest_on_what_was_read_are_never_lost(tmp_path: Path) -> None:
-    """Optimistic transactions, many in one entry, on all members."""
+def test_optimistic_increments_are_never_lost(tmp_path: Path) -> None:
+    """Many optimistic transactions share a log entry, and they come through all members."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -149,7 +149,7 @@ def test_a_request_repeated_under_its_key_takes_effect_once(tmp_path: Path) -> N
         assert [answer.results[0].rows[0].values[0].integer for answer in answers] == [1, 1]
         assert (await query(new, COUNT))[0] == [1]
         cluster.network.heal()
-        # What a repeated request is told is no state to rest on: others may have written since.
+        # The version in a retry's response matches no state, because others may have written since.
         late = await execute(new, "DELETE FROM t", expected_version=answers[1].version)
         assert late.error.name == "SQLITE_BUSY_SNAPSHOT"
         with pytest.raises(InvalidKey):
@@ -173,7 +173,7 @@ def test_a_key_that_may_have_been_forgotten_is_refused(
         old, young = f"{version}:old", f"{version}:young"
         insert = "INSERT INTO t(b) VALUES('x')"
         await execute(leader, insert, idempotency_key=old)
-        for number in range(2):  # the second forgets the first, and what came before it
+        for number in range(2):  # the second round expires the first round's records and older ones
             await put_many(leader, "k", 25)
             _, version = await query(leader, COUNT)
             await execute(leader, insert, idempotency_key=f"{version}:{number}")
@@ -188,7 +188,7 @@ def test_a_key_that_may_have_been_forgotten_is_refused(
     play_sql(tmp_path, scene)
 
 
-def test_reads_are_as_new_as_they_ask_to_be(tmp_path: Path) -> None:
+def test_reads_meet_their_consistency_level(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         away, other = others_than(cluster, leader)
@@ -279,7 +279,7 @@ def test_a_statement_has_limits_of_time_rows_and_bytes(
 
 
 @pytest.mark.parametrize("defect", [RecursionError("deep"), KeyError("a"), AssertionError()])
-def test_a_request_that_meets_a_defect_is_refused_and_stops_nobody(
+def test_a_request_that_hits_a_bug_fails_without_stopping_the_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, defect: Exception
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -300,7 +300,7 @@ def test_a_request_that_meets_a_defect_is_refused_and_stops_nobody(
 
 
 @pytest.mark.parametrize("interruptions", [ATTEMPTS_MAX - 1, ATTEMPTS_MAX])
-def test_a_query_that_is_interrupted_again_and_again_ends(
+def test_a_query_that_is_restarted_too_often_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interruptions: int
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -311,7 +311,7 @@ def test_a_query_that_is_interrupted_again_and_again_ends(
         now_s = leader.clock(asyncio.get_running_loop()).now_s
         met = 0
 
-        def interrupting_now_s() -> float:  # which SQLite asks for amid the query
+        def interrupting_now_s() -> float:  # called from SQLite's progress handler
             nonlocal met
             if met < interruptions:
                 met += hosted.db.interrupt_readers()

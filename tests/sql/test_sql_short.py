@@ -1,4 +1,4 @@
-"""Short queries on the event loop, on simulated clusters."""
+"""Inline execution of short queries on the event loop, on simulated clusters."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def rows(answer: pb.QueryResponse) -> list[Any]:
 
 
 class Counted:
-    """How many queries ran on a member's loop, and how many of them had an answer there."""
+    """Counts the queries that a member has tried inline, and those that completed there."""
 
     def __init__(self, member: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         self.asked = self.answered = 0
@@ -79,7 +79,7 @@ def test_a_query_that_has_been_short_runs_on_the_loop(
     play_sql(tmp_path, scene)
 
 
-def test_what_is_long_on_the_loop_goes_back_to_the_threads(
+def test_a_query_that_runs_long_inline_goes_back_to_the_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     many = """SELECT count(*) FROM
@@ -102,7 +102,7 @@ def test_what_is_long_on_the_loop_goes_back_to_the_threads(
 
 
 @pytest.mark.parametrize("reads_disk", [True, False])
-def test_a_query_that_takes_long_is_one_for_threads_only_if_a_disk_was_the_reason(
+def test_a_slow_query_loses_its_eligibility_only_if_it_read_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reads_disk: bool
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -118,12 +118,12 @@ def test_a_query_that_takes_long_is_one_for_threads_only_if_a_disk_was_the_reaso
         counted = Counted(leader, monkeypatch)
         for _ in range(4):
             assert rows(await read(leader)) == [1]
-        assert counted.answered == (2 if reads_disk else 4)  # the first says nothing of its own
+        assert counted.answered == (2 if reads_disk else 4)  # the first measurement has no baseline
 
     play_sql(tmp_path, scene)
 
 
-def test_what_was_found_before_the_leader_was_confirmed_counts_only_if_it_still_holds(
+def test_a_result_from_before_the_read_barrier_is_used_only_if_still_current(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -145,7 +145,7 @@ def test_what_was_found_before_the_leader_was_confirmed_counts_only_if_it_still_
     play_sql(tmp_path, scene)
 
 
-def test_an_error_on_the_loop_is_that_of_sqlite(tmp_path: Path) -> None:
+def test_an_inline_query_reports_sqlites_error(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         before = await read(leader)
@@ -156,10 +156,10 @@ def test_an_error_on_the_loop_is_that_of_sqlite(tmp_path: Path) -> None:
     play_sql(tmp_path, scene)
 
 
-def test_what_takes_long_on_a_thread_never_runs_on_the_loop(
+def test_a_query_that_is_slow_on_a_thread_never_runs_inline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # One step of SQLite's machine, in which nobody can end it; so is count(*) of a large table.
+    # This is one uninterruptible step of SQLite's VM, like count(*) on a large table.
     one_step = "SELECT length(hex(zeroblob(20000000)))"
 
     async def scene(cluster: SimCluster) -> None:
@@ -173,7 +173,7 @@ def test_what_takes_long_on_a_thread_never_runs_on_the_loop(
 
 
 @pytest.mark.parametrize("asked", ["length(hex(zeroblob(?)))", "length(?)"])
-def test_no_value_on_the_loop_is_large(
+def test_large_values_are_not_handled_inline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, asked: str
 ) -> None:
     small, large = (1, 1_000_000) if "zeroblob" in asked else ("a", "a" * 1_000_000)
@@ -192,7 +192,7 @@ def test_no_value_on_the_loop_is_large(
     play_sql(tmp_path, scene)
 
 
-def test_an_answer_that_is_long_leaves_as_a_stream(
+def test_a_large_result_is_marked_unfinished(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wide = """WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT ?)
@@ -209,7 +209,7 @@ def test_an_answer_that_is_long_leaves_as_a_stream(
     play_sql(tmp_path, scene)
 
 
-def test_what_is_short_in_one_database_may_be_long_in_another(
+def test_eligibility_is_tracked_per_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -225,7 +225,7 @@ def test_what_is_short_in_one_database_may_be_long_in_another(
     play_sql(tmp_path, scene)
 
 
-def test_whoever_waits_for_the_leader_is_asked_who_he_is_if_that_matters_by_then(
+def test_a_read_is_authorized_if_auth_is_enabled_during_its_barrier(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -236,7 +236,7 @@ def test_whoever_waits_for_the_leader_is_asked_who_he_is_if_that_matters_by_then
         asked = asyncio.ensure_future(read(old))
         await cluster.wait_for(lambda: counted.answered, "it has found the rows")
         assert not asked.done()
-        old.machine.auth._take(AuthState(enabled=True))  # as the log tells it, once it comes
+        old.machine.auth._take(AuthState(enabled=True))  # as if the log entry had been applied
         cluster.network.heal()
         with pytest.raises(UserEmpty):
             await asked
@@ -244,10 +244,10 @@ def test_whoever_waits_for_the_leader_is_asked_who_he_is_if_that_matters_by_then
     play_sql(tmp_path, scene)
 
 
-def test_a_database_that_has_grown_has_to_be_tried_again(
+def test_a_query_needs_a_new_trial_run_after_its_database_has_grown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    count = "SELECT count(*) FROM t"  # one step, in which nobody can end it
+    count = "SELECT count(*) FROM t"  # one uninterruptible step
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)

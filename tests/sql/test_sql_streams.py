@@ -1,4 +1,4 @@
-"""Rows that leave while their query still runs, on simulated clusters."""
+"""Streaming of rows while their query is still running, on simulated clusters."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def rows_of(answer: list[pb.QueryResponse]) -> list[Any]:
 def while_it_runs(
     member: SqlReplica, monkeypatch: pytest.MonkeyPatch, act: Callable[[], None]
 ) -> None:
-    """Let ``act`` run when SQLite asks how late it is."""
+    """Call ``act`` whenever SQLite's progress handler reads the clock."""
     now_s = member.clock(asyncio.get_running_loop()).now_s
 
     def acting_now_s() -> float:
@@ -57,7 +57,7 @@ def while_it_runs(
     monkeypatch.setattr(member.sql, "_now_s", acting_now_s)
 
 
-def test_the_first_piece_is_small_and_tells_the_version(tmp_path: Path) -> None:
+def test_the_first_chunk_is_small_and_carries_the_version(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
@@ -72,7 +72,7 @@ def test_the_first_piece_is_small_and_tells_the_version(tmp_path: Path) -> None:
     play_sql(tmp_path, scene)
 
 
-def test_rows_come_packed_to_who_says_that_he_can_read_them(tmp_path: Path) -> None:
+def test_rows_are_packed_if_the_client_supports_it(tmp_path: Path) -> None:
     values = "SELECT a, b, 1.5, NULL, x'00ff', 'ä' FROM t"
 
     async def scene(cluster: SimCluster) -> None:
@@ -94,7 +94,7 @@ def test_rows_come_packed_to_who_says_that_he_can_read_them(tmp_path: Path) -> N
 
 
 def test_large_rows_are_not_in_memory_together(tmp_path: Path) -> None:
-    small, large = 30, 20  # the large ones come when nobody expects them
+    small, large = 30, 20  # the large rows follow small ones without warning
     sql = f"""WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT {small + large})
         SELECT x, zeroblob(iif(x > {small}, 1000000, 1)) FROM r"""
 
@@ -112,7 +112,7 @@ def test_large_rows_are_not_in_memory_together(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("packs_rows", [True, False])
-def test_a_short_answer_comes_in_one_message(tmp_path: Path, packs_rows: bool) -> None:
+def test_a_short_result_comes_in_one_message(tmp_path: Path, packs_rows: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
@@ -134,7 +134,7 @@ def test_a_short_answer_comes_in_one_message(tmp_path: Path, packs_rows: bool) -
     play_sql(tmp_path, scene)
 
 
-def test_no_row_leaves_before_all_that_it_may_rest_on_is_committed(tmp_path: Path) -> None:
+def test_no_row_is_sent_before_its_snapshot_is_committed(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
@@ -148,7 +148,7 @@ def test_no_row_leaves_before_all_that_it_may_rest_on_is_committed(tmp_path: Pat
         await asyncio.sleep(0.05)
         assert hosted.speculation
         assert not asked.done()
-        answer = await taken(await asked)  # when the member has given up the row
+        answer = await taken(await asked)  # after the member has rolled the row back
         assert {count for _, count in rows_of(answer)} == {1}
         cluster.network.heal()
         await asyncio.gather(lost, return_exceptions=True)
@@ -156,7 +156,7 @@ def test_no_row_leaves_before_all_that_it_may_rest_on_is_committed(tmp_path: Pat
     play_sql(tmp_path, scene)
 
 
-def test_an_answer_that_is_interrupted_after_rows_have_left_ends_with_an_error(
+def test_a_stream_that_is_interrupted_after_sending_rows_ends_with_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -184,7 +184,7 @@ def test_an_answer_that_is_interrupted_after_rows_have_left_ends_with_an_error(
     play_sql(tmp_path, scene)
 
 
-def test_an_answer_that_has_begun_anew_is_not_whole_because_the_first_one_was(
+def test_a_restarted_query_is_not_complete_just_because_its_first_run_was(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -214,7 +214,7 @@ def test_an_answer_that_has_begun_anew_is_not_whole_because_the_first_one_was(
     play_sql(tmp_path, scene)
 
 
-def test_while_writes_have_no_room_rows_wait_and_a_query_begins_anew(
+def test_while_the_wal_is_full_rows_are_held_back_and_the_query_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -240,7 +240,7 @@ def test_while_writes_have_no_room_rows_wait_and_a_query_begins_anew(
     play_sql(tmp_path, scene)
 
 
-def test_a_query_may_not_run_ahead_of_its_client_for_ever(
+def test_a_query_cannot_run_ahead_of_its_client_without_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     endless = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT x FROM r"

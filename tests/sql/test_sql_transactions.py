@@ -1,4 +1,4 @@
-"""Interactive transactions of clients, through any member, over whatever happens to it."""
+"""Interactive transactions through any member, under crashes and leader changes."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_transaction_through_a_follower_is_like_one_of_sqlite(tmp_path: Path) 
     play_sql(tmp_path, scene)
 
 
-def test_a_blob_is_written_in_pieces(tmp_path: Path) -> None:
+def test_a_blob_is_written_in_chunks(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         talk = Talk(others_than(cluster, leader)[0])
@@ -74,7 +74,7 @@ def test_a_blob_is_written_in_pieces(tmp_path: Path) -> None:
     play_sql(tmp_path, scene)
 
 
-def test_who_vanishes_keeps_others_waiting_no_longer_than_the_time_it_was_given(
+def test_a_vanished_client_blocks_writers_no_longer_than_its_idle_limit(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -99,7 +99,7 @@ def test_who_vanishes_keeps_others_waiting_no_longer_than_the_time_it_was_given(
     play_sql(tmp_path, scene)
 
 
-def test_a_transaction_whose_client_is_lost_with_its_member_is_in_nobodys_way(
+def test_a_transaction_whose_member_crashed_does_not_block_writers(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -113,7 +113,7 @@ def test_a_transaction_whose_client_is_lost_with_its_member_is_in_nobodys_way(
             began_s = loop.time()
             await away.crash()
             if again:
-                await away.start()  # and nobody there knows of it
+                await away.start()  # the restarted member has forgotten the transaction
             assert not (await waiting).HasField("error")
             assert loop.time() - began_s < 2
             if not again:
@@ -123,7 +123,7 @@ def test_a_transaction_whose_client_is_lost_with_its_member_is_in_nobodys_way(
     play_sql(tmp_path, scene)
 
 
-def test_clients_that_waited_with_a_lost_member_are_in_nobodys_way(tmp_path: Path) -> None:
+def test_queued_transactions_of_a_crashed_member_do_not_block_writers(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         loop, leader = asyncio.get_running_loop(), leader_of(cluster)
         away = others_than(cluster, leader)[0]
@@ -132,7 +132,7 @@ def test_clients_that_waited_with_a_lost_member_are_in_nobodys_way(tmp_path: Pat
         waiting = [asyncio.ensure_future(outcome_of(Talk(away).begin())) for _ in range(5)]
         await asyncio.sleep(0.5)
         await away.crash()
-        last = asyncio.ensure_future(Talk(leader).begin())  # behind them
+        last = asyncio.ensure_future(Talk(leader).begin())  # queued behind those five
         await asyncio.sleep(1.5)
         await talk.commit()
         began_s = loop.time()
@@ -144,7 +144,7 @@ def test_clients_that_waited_with_a_lost_member_are_in_nobodys_way(tmp_path: Pat
     play_sql(tmp_path, scene)
 
 
-def test_who_lost_its_transaction_with_the_leader_has_the_first_turn_at_the_next(
+def test_a_replayed_transaction_has_priority_on_the_new_leader(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -255,7 +255,7 @@ def test_a_transaction_does_not_outlive_its_leader(tmp_path: Path, cut_off: bool
 
 
 @pytest.mark.parametrize("users_settle_s", [0.0, 0.2])
-def test_who_gives_up_before_its_turn_keeps_nobody_waiting(
+def test_a_transaction_cancelled_while_queued_does_not_block_writers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, users_settle_s: float
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -284,7 +284,7 @@ def test_who_gives_up_before_its_turn_keeps_nobody_waiting(
 
 
 @pytest.mark.parametrize("broken", ["Statements.run", "Statements.end"])
-def test_a_transaction_that_meets_a_defect_is_undone_and_stops_nobody(
+def test_a_transaction_that_hits_a_bug_is_rolled_back_without_stopping_the_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, broken: str
 ) -> None:
     def fail(*_: object) -> None:

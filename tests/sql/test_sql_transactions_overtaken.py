@@ -1,4 +1,4 @@
-"""What ends a transaction while one of its statements runs, and what its client is told."""
+"""The response to a statement whose transaction ends while the statement is running."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ DOUBLE = "INSERT INTO t VALUES(1, 'again')"
 def test_a_refused_statement_does_not_hide_that_the_transaction_is_over(
     tmp_path: Path, leads_on: bool
 ) -> None:
-    """Else its client takes the refusal for all that happened, and commits the second half.
+    """Otherwise the client would see only the statement's error, and commit the second half.
 
-    Others may wait longer than it may think: a statement that runs is no thinking.
+    Other writers may wait longer than the idle limit, because a running statement is not idle time.
     """
 
     async def scene(cluster: SimCluster) -> None:

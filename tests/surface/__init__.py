@@ -1,1 +1,1 @@
-"""Which test exercises each call, field and error text that clients can meet."""
+"""A check that some test exercises each call, field and error text that clients can encounter."""

@@ -1,4 +1,4 @@
-"""``python -m tests.surface``: the calls, fields and error texts that no test has on the wire."""
+"""``python -m tests.surface`` lists the calls, fields and error texts that no test exercises."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.surface.recorder import FOLDER, LOG
 from tests.surface.seen import missing, read, stale
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-# The quickest that have everything between them: whoever drops one will see what it alone had.
+# The quickest tests that together cover everything. Dropping one shows what only it covered.
 TESTS: Final = (
     "tests/api",
     "tests/changes/test_feed_on_servers.py",
@@ -65,7 +65,7 @@ def record(tests: Sequence[str], folder: Path) -> Path:
 
 @contextmanager
 def recorded(kept: Path | None, tests: Sequence[str]) -> Iterator[Path]:
-    """Yield a recording: that in the folder ``kept``, or a fresh one of these tests."""
+    """Yield the path of a recording: the one in the given directory, or a new one of ``tests``."""
     if kept is None:
         with tempfile.TemporaryDirectory(prefix="surface-") as folder:
             yield record(tests, Path(folder))
@@ -77,7 +77,7 @@ def recorded(kept: Path | None, tests: Sequence[str]) -> Iterator[Path]:
 
 
 def main() -> int:
-    """Return 0 if all was seen or has a reason, 1 if not or if a test fails."""
+    """Return 0 if everything was covered or is exempt, and 1 if not or if a test fails."""
     parser = argparse.ArgumentParser(prog="python -m tests.surface", description=__doc__)
     parser.add_argument("tests", nargs="*", help="run only these, and print what they lack")
     parser.add_argument(

@@ -1,4 +1,4 @@
-"""The calls that clients may make and the fields of their messages, from the descriptors."""
+"""The calls that clients can make and the fields of their messages, from protobuf descriptors."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from dqlite_py.pb import election_pb2, health_pb2, lock_pb2, rpc_pb2, sql_pb2
 FILES: Final = (rpc_pb2, lock_pb2, election_pb2, health_pb2, sql_pb2)
 REQUEST: Final = "request"
 RESPONSE: Final = "response"
-EMPTY: Final = "(empty)"  # stands for the fields of a message that can have none
-MOST_ELEMENTS: Final = 50  # of a repeated field that are looked at
+EMPTY: Final = "(empty)"  # the placeholder field of a message without fields
+MOST_ELEMENTS: Final = 50  # elements of a repeated field that are inspected
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Field:
-    """A field of a call's request or response; ``name`` has the names on the way to it."""
+    """A field of a call's request or response. ``name`` is its dotted path in the message."""
 
     path: str  # "/package.Service/Method"
     side: str
@@ -75,7 +75,7 @@ def _names(kind: Descriptor, around: tuple[Descriptor, ...]) -> Iterator[str]:
 
 
 def _is_leaf(inner: Descriptor | None, around: tuple[Descriptor, ...]) -> bool:
-    """Whether a field is named as a whole: a value, an empty message, a map, or one in itself."""
+    """Return whether a field is not expanded: a scalar, empty message, map or recursive type."""
     if inner is None or not inner.fields or inner in around:
         return True
     return bool(inner.GetOptions().map_entry)

@@ -1,4 +1,4 @@
-"""Why some fields are never set and some texts never told: tests/surface/reasons.toml."""
+"""The exemptions in tests/surface/reasons.toml: fields and error texts that no test covers."""
 
 from __future__ import annotations
 
@@ -17,18 +17,20 @@ TABLE: Final = Path(__file__).with_name("reasons.toml")
 
 @dataclass(frozen=True, slots=True)
 class Reasons:
-    """By pattern of "Service/Method side field", by text, and by text that only etcd has."""
+    """The reasons for exemptions: by field pattern, by error text, and for texts only etcd uses."""
 
     fields: Mapping[str, str]
     texts: Mapping[str, str]
     etcd: Mapping[str, str]
 
     def pattern(self, field: Field) -> str | None:
-        """Return the pattern that says why a field is never set."""
+        """Return the pattern that exempts a field, or None."""
         return next((one for one in self.fields if fnmatchcase(name(field), one)), None)
 
     def stale(self, unset: Iterable[Field], told: Collection[Text]) -> list[str]:
-        """Return the entries for what is set, told by a server, or gone."""
+        """Return the exemptions for fields and texts that are covered after all, or no longer
+        exist.
+        """
         used = {self.pattern(field) for field in unset}
         known = {text.text for text in texts()}
         return [
@@ -40,11 +42,11 @@ class Reasons:
 
 
 def load(text: str | None = None) -> Reasons:
-    """Return the table."""
+    """Parse the exemptions from ``text``, or from reasons.toml by default."""
     table = tomllib.loads(TABLE.read_text() if text is None else text)
     return Reasons(table["fields"], table["texts"], table["etcd"])
 
 
 def name(field: Field) -> str:
-    """Return what patterns are held against."""
+    """Return a field's name in the form that patterns match: "Service/Method side field"."""
     return f"{field.path.rpartition('.')[2]} {field.side} {field.name}"

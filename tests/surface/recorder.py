@@ -1,8 +1,8 @@
-"""Notes what crosses the wire of the servers under test while a test runs.
+"""A recorder of the fields and error texts that servers exchange with clients during a test.
 
-The tests' process and every server that it starts share a folder: one file says whether a test
-runs, mapped into memory so that reading it costs nothing; to the other each appends what is new.
-Servers know nothing of this: their methods are replaced in the started process.
+The test process and every server that it starts share a directory. One memory-mapped file says
+whether a test is running, and each process appends its new observations to the other file. The
+servers' code is unchanged: their methods are patched in the started process.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from dqlite_py.status import pages
 from tests.surface.calls import REQUEST, RESPONSE, message_types, names_in
 from tests.surface.texts import IN_ANSWER
 
-FOLDER: Final = "SURFACE_FOLDER"  # the environment variable that names the folder
+FOLDER: Final = "SURFACE_FOLDER"  # the environment variable that names the directory
 NOW: Final = "now"
 LOG: Final = "log"
-SERVER: Final = "server"  # noted in a server's own process
-INSIDE: Final = "inside"  # noted in the process of the tests, where parts may stand in for others
+SERVER: Final = "server"  # recorded in a real server process
+INSIDE: Final = "inside"  # recorded in the test process, where components may be fakes
 
 
 class Recorder:
-    """Appends what it is told, once; nothing while no test runs."""
+    """Appends each distinct observation to the log, but only while a test is running."""
 
     def __init__(self, folder: Path, place: str) -> None:
         self._place = place
@@ -43,22 +43,22 @@ class Recorder:
             path.write_bytes(b"\0")
         with path.open("r+b") as file:
             self._running = mmap.mmap(file.fileno(), 1)
-        # What is written by one call stands together in the file, whoever else writes.
+        # With O_APPEND, each write stays contiguous even if other processes write too.
         self._log = os.open(folder / LOG, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         self._noted: set[tuple[str, ...]] = set()
         self._types = message_types()
 
     def close(self) -> None:
-        """Note nothing any more."""
+        """Stop recording and close the files."""
         os.close(self._log)
         self._running.close()
 
     def running(self, test: bool) -> None:
-        """Say whether a test runs from now on."""
+        """Set the shared flag that shows whether a test is running."""
         self._running[0] = test
 
     def message(self, path: str, side: str, message: Any) -> None:
-        """Note the fields of a request or a response, as a message or as its bytes."""
+        """Record the fields of a request or response, given as a message or as its encoding."""
         kind = self._types.get((path, side))
         if kind is None or not self._running[0]:
             return
@@ -71,24 +71,24 @@ class Recorder:
                 self.note("text", IN_ANSWER, text)
 
     def status(self, code: Code, text: str) -> None:
-        """Note how a call was refused."""
+        """Record the status code and text of a failed call."""
         if text:
             self.note("text", Code(code).name, text)
 
     def note(self, *what: str) -> None:
-        """Note this, unless it is known or no test runs."""
+        """Append an observation, unless it was recorded before or no test is running."""
         if self._running[0] and what not in self._noted:
             self._noted.add(what)
             os.write(self._log, json.dumps([self._place, *what]).encode() + b"\n")
 
 
 def noting(command: Sequence[str]) -> list[str]:
-    """Return the command line of a server with the recorder inside."""
+    """Return a server's command line, changed so that it runs with the recorder."""
     return ["tests.surface.server" if word == "dqlite_py" else word for word in command]
 
 
 def install(recorder: Recorder) -> None:
-    """Have every client port, JSON gateway and page of this process tell ``recorder``."""
+    """Patch the gRPC port, JSON gateway and web pages of this process to report to ``recorder``."""
     _listen_to_grpc(recorder)
     _listen_to_gateway(recorder)
     _listen_to_pages(recorder)
@@ -126,7 +126,7 @@ def _listen_to_grpc(recorder: Recorder) -> None:
 
 
 def _noted(recorder: Recorder, route: Route) -> Route:
-    """Return the route; it notes its requests, and the answers that pass by `GrpcCall`."""
+    """Return a copy of the route that records its requests and its fast-path responses."""
     path, decode, answer = route.path, route.decode, route.at_once
 
     def decoding(message: bytes) -> Any:

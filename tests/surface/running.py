@@ -1,6 +1,6 @@
-"""A plugin of pytest that says when a test runs, and starts servers with the recorder inside.
+"""A pytest plugin that signals when a test is running, and starts servers with the recorder.
 
-What only fixtures send is tested by nobody.
+Traffic that only fixtures send does not count as tested.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
     _RECORDER.running(True)
-    _RECORDER.note("test", item.nodeid)  # for who looks which one it was
+    _RECORDER.note("test", item.nodeid)  # shows in the log which test caused what
     try:
         return (yield)
     finally:

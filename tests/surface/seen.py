@@ -1,4 +1,4 @@
-"""What was recorded while tests ran, and what is missing from it."""
+"""The contents of a recording, and the fields and texts that it does not cover."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from tests.surface.texts import Text, tabled, texts
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What crossed the wire; texts are pairs of a code and the words."""
+    """The recorded fields and error texts. Each text is a pair of a status code and a message."""
 
-    fields: set[Field] = field(default_factory=set)  # of whole servers only
-    texts: set[tuple[str, str]] = field(default_factory=set)  # of whole servers only
-    texts_inside: set[tuple[str, str]] = field(default_factory=set)  # of parts too
+    fields: set[Field] = field(default_factory=set)  # from real servers only
+    texts: set[tuple[str, str]] = field(default_factory=set)  # from real servers only
+    texts_inside: set[tuple[str, str]] = field(default_factory=set)  # from the test process
 
     def told(self, text: Text, *, inside: bool) -> bool:
-        """Whether a whole server said this; with ``inside``, whether anybody did."""
+        """Return whether a real server sent this text, or with ``inside`` any component."""
         heard = self.texts | self.texts_inside if inside else self.texts
         return any(text.fits(*one) for one in heard)
 
 
 def read(log: Path) -> Seen:
-    """Return what a recording holds."""
+    """Parse the log of a recording."""
     seen = Seen()
     for line in log.read_text().splitlines():
         match json.loads(line):
@@ -40,7 +40,7 @@ def read(log: Path) -> Seen:
 
 
 def missing(seen: Seen, reasons: Reasons) -> Iterator[str]:
-    """Yield the fields and texts that no test had on the wire and that have no reason."""
+    """Yield the fields and texts that no test has covered and that are not exempt."""
     for one in fields():
         if one not in seen.fields and reasons.pattern(one) is None:
             yield name(one)
@@ -52,7 +52,7 @@ def missing(seen: Seen, reasons: Reasons) -> Iterator[str]:
 
 
 def stale(seen: Seen, reasons: Reasons) -> Iterable[str]:
-    """Return the entries of the reasons for what was seen or is gone."""
+    """Return the exemptions for fields and texts that were covered or no longer exist."""
     unset = [one for one in fields() if one not in seen.fields]
     told = [text for text in tabled() if seen.told(text, inside=False)]
     return reasons.stale(unset, told)

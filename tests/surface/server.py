@@ -1,4 +1,4 @@
-"""``python -m tests.surface.server ARGUMENT...``: the command line with the recorder inside."""
+"""``python -m tests.surface.server ARGUMENT...`` runs the command line with the recorder."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is missing on the wire is found: calls, fields and texts."""
+"""Tests of the check itself: it finds the calls, fields and texts that no test covers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ EMPTY_KEY = "INVALID_ARGUMENT", "etcdserver: key is not provided"
 NO_REASONS = Reasons({}, {}, {})
 
 
-def test_a_field_is_named_by_the_way_to_it() -> None:
+def test_a_field_is_named_by_its_dotted_path() -> None:
     inner = rpc.TxnRequest(success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"k"))])
     request = rpc.TxnRequest(
         compare=[rpc.Compare(key=b"k", version=1)], failure=[rpc.RequestOp(request_txn=inner)]
@@ -33,7 +33,7 @@ def test_a_field_is_named_by_the_way_to_it() -> None:
     assert names_in(rpc.StatusRequest()) == {EMPTY}
 
 
-def test_what_servers_say_while_a_test_runs_is_noted(tmp_path: Path) -> None:
+def test_traffic_is_recorded_only_while_a_test_runs(tmp_path: Path) -> None:
     inside, server = Recorder(tmp_path, INSIDE), Recorder(tmp_path, SERVER)
     server.message(PUT, "request", rpc.PutRequest(key=b"before"))
     inside.running(True)
@@ -57,7 +57,7 @@ class Noting(Dqlite):
 
 
 @pytest.mark.process
-def test_servers_note_what_they_are_asked_and_answer(
+def test_servers_record_their_requests_and_responses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(FOLDER, str(tmp_path))
@@ -67,7 +67,7 @@ def test_servers_note_what_they_are_asked_and_answer(
         inside.running(True)
         with UserClient(client) as caller:
             caller.call(rpc.PutRequest(key=b"k", value=b"v"))
-            for _ in range(3):  # the last ones without any task
+            for _ in range(3):  # the later calls take the fast path
                 caller.call(rpc.RangeRequest(key=b"k"))
             assert caller.outcome(rpc.PutRequest()) == EMPTY_KEY
         asked = urllib.request.Request(f"http://{client}/v3/lease/grant", b'{"TTL":"60"}')
@@ -86,7 +86,7 @@ def test_servers_note_what_they_are_asked_and_answer(
     }
 
 
-def test_what_no_server_said_is_missing_unless_there_is_a_reason() -> None:
+def test_an_uncovered_field_is_reported_unless_it_is_exempt() -> None:
     lease = Field(PUT, "request", "lease")
     everything = Seen({*fields()}, {(one.code, one.text) for one in texts()})
     assert list(missing(everything, NO_REASONS)) == []
@@ -98,7 +98,7 @@ def test_what_no_server_said_is_missing_unless_there_is_a_reason() -> None:
     assert list(stale(everything, reasons)) == ["KV/Put * lease"]
 
 
-def test_a_text_of_the_product_must_come_from_a_server() -> None:
+def test_a_text_from_the_error_table_must_come_from_a_real_server() -> None:
     text = next(one for one in tabled() if one.code == "NOT_FOUND")
     everything = {(one.code, one.text) for one in texts()}
     others = {one for one in everything if not text.fits(*one)}

@@ -1,7 +1,7 @@
-"""Every text with which the server refuses a call, found in its sources.
+"""Every error text with which the server can refuse a call, extracted from its source code.
 
-They are the table of `api.status`, what is written where `Refused` is raised, and the reasons that
-travel within answers. "…" stands for what only the call itself decides.
+The texts come from the table of error codes, from the places that raise ``Refused``, and from the
+reasons inside successful responses. "…" stands for a part that varies with the call.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from dqlite_py.watch import stream
 PRODUCT: Final = Path(__file__).resolve().parents[2] / "dqlite_py"
 OPEN: Final = "…"
 IN_ANSWER: Final = "(answer)"  # in place of a code: the call itself succeeds
-# Raised with a code and a text, or with a reason that the JSON gateway tells as INVALID_ARGUMENT.
+# Raised with a code and a text, or with a reason that the gateway reports as INVALID_ARGUMENT.
 _REFUSED, _MALFORMED = "Refused", "MalformedJson"
-_ASK_OTHERS: Final = {PRODUCT / "http" / "grpc" / "client.py"}  # says such things of other servers
+_ASK_OTHERS: Final = {PRODUCT / "http" / "grpc" / "client.py"}  # reports other servers' errors
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Text:
-    """The name of a status code, and the text that comes with it."""
+    """The name of a status code, and the error text that comes with it."""
 
     code: str
     text: str
 
     def fits(self, code: str, text: str) -> bool:
-        """Whether a client that was told this has met it."""
+        """Return whether a status that a client received matches this text."""
         pattern = ".*".join(map(re.escape, self.text.split(OPEN)))
         return self.code == code and re.fullmatch(pattern, text, re.DOTALL) is not None
 
@@ -50,12 +50,12 @@ _ELSEWHERE: Final = (
     Text(IN_ANSWER, "memberID:… alarm:… "),
     Text(IN_ANSWER, "etcdserver: no leader"),
 )
-# What is told behind the text of an error.
+# Suffixes that are appended to the table's text for an error.
 _CONTINUED: Final = {NotKept: f", then follow from {OPEN}"}
 
 
 def tabled() -> list[Text]:
-    """Return the texts for errors of the product, each once."""
+    """Return the distinct texts in the table of error codes."""
     table = [
         Text(code.name, text + _CONTINUED.get(error, "")) for error, (code, text) in STATUS.items()
     ]
@@ -63,14 +63,14 @@ def tabled() -> list[Text]:
 
 
 def texts() -> list[Text]:
-    """Return every text once: those of the table, then the others in the order of their sources."""
+    """Return all distinct texts: first those of the table, then the others in source order."""
     sources = sorted(set(PRODUCT.rglob("*.py")) - _ASK_OTHERS)
     written = [text for path in sources for text in written_in(path)]
     return list(dict.fromkeys([*tabled(), *written, *_ELSEWHERE]))
 
 
 def written_in(path: Path) -> Iterator[Text]:
-    """Yield what a source refuses in words of its own."""
+    """Yield the error texts that a source file passes to ``Refused`` or ``MalformedJson``."""
     source = path.read_text()
     if _REFUSED not in source and _MALFORMED not in source:
         return
