@@ -68,9 +68,9 @@ class Catalog:
     """The members, the databases and the ids of removed members at one log index.
 
     Attributes:
-        parent_id: the cluster from which a reset or a restore made this one; 0 if there is none.
+        parent_cluster_id: the cluster from which a reset or a restore made this one, or 0.
         branch_index: the last index of the parent's log whose effect this cluster started with.
-        stamps: None until stamping has begun. It is current only in a manifest or a snapshot.
+        stamp_state: None until stamping has begun. Current only in a manifest or a snapshot.
     """
 
     cluster_id: int = 0

@@ -335,7 +335,7 @@ class Checkpointer:
         """
         while True:
             with self._leadership.gating_new_databases() as gates:
-                # The primary database has the most clients, so its gate closes last.
+                # The primary database has the most clients, so it is paused last.
                 for hosted in reversed(self._chosen(chosen)):
                     gates.callback(self._leadership.close_gate(hosted))
                     await self.drained(hosted)

@@ -88,7 +88,7 @@ class Machine(Protocol):
     remembers: bool
     """Whether the state machine keeps state in memory that is derived from its tables.
 
-    If so, its database is always open for SQL, and ``reloaded`` rebuilds that state. Otherwise the
+    If so, its database is always open for SQL, and ``reload_state`` rebuilds it. Otherwise the
     database's connections are opened on demand.
     """
 
@@ -126,15 +126,15 @@ class Machine(Protocol):
         """
 
     def mark(self) -> Any:
-        """(writer) Return the in-memory counters, for ``restore`` after a savepoint rollback."""
+        """(writer) Return the in-memory counters, so that a savepoint rollback can restore them."""
 
     def restore(self, mark: Any) -> None:
-        """(writer) Restore the counters returned by ``mark``, together with ROLLBACK TO."""
+        """(writer) Restore the counters from ``save_counters``, together with ROLLBACK TO."""
 
     def note(self) -> bytes:
         """(writer) Return up to 1 KiB of metadata about this batch, to be stored in its log entry.
 
-        Every member passes the metadata to ``before_apply`` and ``applied``.
+        Every member passes the metadata to ``before_apply`` and ``on_applied``.
         """
 
     def applied(self, index: int, note: bytes) -> None:

@@ -252,7 +252,7 @@ class Directory:
                 if pipeline is not None:
                     await self._drain(pipeline, hosted.record.name, interrupts=not if_unwritten)
                 if self._leadership.pipeline_of(hosted) is not pipeline:
-                    raise NotLeader  # a repair is replacing the file, and with it the gate
+                    raise NotLeader  # a repair is replacing the file, and with it the pipeline
                 if if_unwritten and hosted.newest_frames > hosted.record.creation_index:
                     unchanged: bytes = msgpack.packb(self._env.applied.index)
                     return unchanged
@@ -273,9 +273,9 @@ class Directory:
         await drained
 
     async def _open_behind(self, term: int, index: int, open_gate: Callable[[], None]) -> None:
-        """Open the gate once the entry at ``index`` is applied, or ``term`` has ended.
+        """Resume batches once the entry at ``index`` is applied, or ``term`` has ended.
 
-        A later term executes nothing until all earlier entries are applied, so the gate is not
+        A later term executes nothing until all earlier entries are applied, so the pause is not
         needed then.
         """
         while True:

@@ -68,7 +68,7 @@ class Leadership:
         self._seats: dict[int, _Seat] = {}  # by creation index
         self.resting: dict[int, _Seat] = {}  # the slots whose pipeline is not running
         self._listeners: list[LeadershipListener] = []
-        self._gates: ExitStack | None = None  # see ``gating_new_databases``
+        self._gates: ExitStack | None = None  # see ``pause_new_databases``
         self.term = 0  # the term in which this member leads and has applied its no-op; else 0
         self.serving = False  # whether the primary database accepts writes here
         self._creating = 0  # the term in which this member proposed the primary database
@@ -142,9 +142,9 @@ class Leadership:
 
     @contextmanager
     def gating_new_databases(self) -> Iterator[ExitStack]:
-        """Close the gate of each database that is attached within the block, until the block ends.
+        """Pause batches in each database that is attached within the block, until the block ends.
 
-        The caller may add other gates to the yielded stack. Blocks must not be nested.
+        The caller may add other resume callbacks to the yielded stack. Blocks must not be nested.
         """
         assert self._gates is None
         with ExitStack() as self._gates:
@@ -331,4 +331,4 @@ class Leadership:
 
 
 def _nothing() -> None:
-    """Do nothing: the callback where there is no gate to open or no listener to notify."""
+    """Do nothing: the callback where there is no pipeline to resume or listener to notify."""

@@ -184,13 +184,13 @@ class Pipeline:
             self._paused = False
             self.pump()
 
-    # --- the gate (checkpoints and snapshots) -------------------------------------------------
+    # --- pausing (checkpoints and snapshots) --------------------------------------------------
     def close_gate(self) -> None:
-        """Stop starting batches until the matching ``open_gate``. Calls may be nested."""
+        """Stop starting batches until the matching ``resume_batches``. Calls may be nested."""
         self._gates += 1
 
     def open_gate(self) -> None:
-        """Undo one ``close_gate``, and start the next batch if the gate is now open."""
+        """Undo one ``pause_batches``, and start the next batch if no other pause remains."""
         assert self._gates > 0
         self._gates -= 1
         self.pump()

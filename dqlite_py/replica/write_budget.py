@@ -120,7 +120,7 @@ class WriteBudget:
 def budget_for(
     hosted: HostedDatabase, ledger: SpaceLedger, limits: ReplicaLimits
 ) -> WriteBudget | None:
-    """Return the write budget of a database, or None if its state machine has no ``intent``."""
+    """Return the write budget of a database, or None if its state machine has no write intent."""
     intent, large_bytes = hosted.machine.intent, limits.undivided_frames_bytes_max
     return None if intent is None else WriteBudget(hosted, intent, ledger, large_bytes)
 
