@@ -1,7 +1,7 @@
-"""Attacks on a server's client port, as raw frames. Each is bounded in time, bytes and sockets.
+"""Known attacks on the client port of a test server. Each is bounded in time, bytes and sockets.
 
-An attack runs until its time is over and comes back when it is thrown out, as attackers do. It
-returns what happened to its first connection and how often it had to come back.
+An attack runs until its time is over, and reconnects when it is disconnected. It returns what
+happened to its first connection and how many connections it needed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.kit.raw_h2_client import RawConnection, close_all
 RANGE = b"/etcdserverpb.KV/Range"
 PUT = b"/etcdserverpb.KV/Put"
 WATCH = b"/etcdserverpb.Watch/Watch"
-BIG_KEY = b"abuse/big"  # what the victim stores before: the largest value that etcd takes
+BIG_KEY = b"abuse/big"  # stored beforehand, with the largest value that etcd accepts
 GET_BIG = h2.message(b"\x0a" + bytes([len(BIG_KEY)]) + BIG_KEY)
 BURST = 200  # frames in one write
 TLS_HELLO_START = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
@@ -26,22 +26,22 @@ TLS_HELLO_START = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
 
 @dataclass
 class Outcome:
-    """What an attack met with."""
+    """What happened to an attack's connections."""
 
     first: str  # what happened to the first connection
     connections: int = 1
-    frames: int = 0  # sent on the first connection until then
-    ends: dict[str, int] = field(default_factory=dict)  # of all connections
+    frames: int = 0  # sent on the first connection
+    ends: dict[str, int] = field(default_factory=dict)  # the outcomes of all connections, counted
 
 
 Attack = Callable[[int, float], Outcome]
-Burst = Callable[[int], bytes]  # from the number of the burst to its frames
+Burst = Callable[[int], bytes]  # returns the frames of the n-th burst
 
 
 def flood(
     port: int, seconds: float, start: bytes, burst: Burst, frames_of_burst: int = BURST
 ) -> Outcome:
-    """Send bursts as fast as the server takes them, again on a new connection after each end."""
+    """Send bursts as fast as the server reads them, and reconnect after each disconnect."""
     deadline = time.monotonic() + seconds
     outcome: Outcome | None = None
     ends: dict[str, int] = {}
@@ -63,7 +63,7 @@ def flood(
 
 
 def rapid_reset(port: int, seconds: float) -> Outcome:
-    """Requests that are reset at once, so that no limit of streams counts them."""
+    """Requests that are reset immediately, to evade the limit on concurrent streams."""
     block = h2.block(h2.request_fields(RANGE))
 
     def burst(number: int) -> bytes:
@@ -99,19 +99,19 @@ def empty_continuation_flood(port: int, seconds: float) -> Outcome:
 
 
 def settings_flood(port: int, seconds: float) -> Outcome:
-    """SETTINGS, each of which wants an acknowledgement."""
+    """SETTINGS frames, each of which requires an acknowledgement."""
     part = h2.settings((h2.HEADER_TABLE_SIZE, 100)) * BURST
     return flood(port, seconds, b"", lambda _number: part)
 
 
 def ping_flood(port: int, seconds: float) -> Outcome:
-    """PING, each of which wants an answer."""
+    """PING frames, each of which requires an acknowledgement."""
     part = h2.ping() * BURST
     return flood(port, seconds, b"", lambda _number: part)
 
 
 def empty_data_flood(port: int, seconds: float) -> Outcome:
-    """DATA frames without data, which no window limits."""
+    """Empty DATA frames, which flow control does not limit."""
     start = h2.headers(1, h2.request_fields(WATCH))
     part = h2.data(1) * BURST
     return flood(port, seconds, start, lambda _number: part)
@@ -130,7 +130,7 @@ def priority_flood(port: int, seconds: float) -> Outcome:
 
 
 def header_bomb(port: int, seconds: float) -> Outcome:
-    """A field of 4,000 bytes that one octet names, 15,000 times in each request: 60 MB of list."""
+    """A 4,000-byte header, referenced by index 15,000 times per request: a 60 MB header list."""
     block = h2.block(h2.request_fields(RANGE))
     big = b"\x40" + h2.field(b"x-bomb", b"b" * 3900)[1:]
     start = h2.headers(1, block + big, end_stream=True)
@@ -154,7 +154,7 @@ def huge_message(port: int, seconds: float) -> Outcome:
 
 
 def hold(connections: list[RawConnection], deadline: float) -> None:
-    """Keep connections open, reading what comes, until the time is over."""
+    """Keep the connections open, and read their input, until the deadline."""
     while time.monotonic() < deadline:
         for connection in connections:
             connection.listen(0.0)
@@ -171,7 +171,7 @@ def summed(connections: list[RawConnection], frames: int = 0) -> Outcome:
 
 
 def shut_windows(port: int, seconds: float) -> Outcome:
-    """A reader whose window stays 0 asks for big answers on 250 streams."""
+    """A client with a zero window requests large responses on 250 streams."""
     deadline = time.monotonic() + seconds
     with RawConnection(port, (h2.INITIAL_WINDOW_SIZE, 0)) as connection:
         for one in range(1, 501, 2):
@@ -182,7 +182,7 @@ def shut_windows(port: int, seconds: float) -> Outcome:
 
 
 def deaf_readers(port: int, seconds: float) -> Outcome:
-    """20 readers open their windows, ask for five big answers each, and never read."""
+    """20 clients open their windows, request five large responses each, and never read."""
     deadline = time.monotonic() + seconds
     readers = []
     for _ in range(20):
@@ -233,29 +233,29 @@ def _stuck(port: int, seconds: float, count: int, begin: bytes, *, preface: bool
 
 
 def half_requests(port: int, seconds: float) -> Outcome:
-    """200 connections send half a request and fall silent."""
+    """200 connections send half a request and then stall."""
     begin = h2.headers(1, h2.request_fields(PUT)) + h2.data(1, h2.message(b"half", declared=8))
     return _stuck(port, seconds, 200, begin, preface=True)
 
 
 def half_frames(port: int, seconds: float) -> Outcome:
-    """200 connections send half a frame and fall silent."""
+    """200 connections send half a frame and then stall."""
     begin = h2.headers(1, h2.request_fields(PUT)) + h2.data(1, bytes(100))[:50]
     return _stuck(port, seconds, 200, begin, preface=True)
 
 
 def half_prefaces(port: int, seconds: float) -> Outcome:
-    """200 connections send half a preface and fall silent."""
+    """200 connections send half a preface and then stall."""
     return _stuck(port, seconds, 200, h2.PREFACE[:12], preface=False)
 
 
 def half_hellos(port: int, seconds: float) -> Outcome:
-    """200 connections begin a TLS handshake and fall silent."""
+    """200 connections start a TLS handshake and then stall."""
     return _stuck(port, seconds, 200, TLS_HELLO_START, preface=False)
 
 
 def many_connections(port: int, seconds: float) -> Outcome:
-    """Thousands of connections that say nothing after their preface."""
+    """Thousands of connections that send nothing after their preface."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     deadline = time.monotonic() + seconds
@@ -279,7 +279,7 @@ def many_connections(port: int, seconds: float) -> Outcome:
 
 
 def many_streams(port: int, seconds: float) -> Outcome:
-    """One connection opens watch streams without end."""
+    """One connection keeps opening watch streams."""
     block = h2.block(h2.request_fields(WATCH))
 
     def burst(number: int) -> bytes:
@@ -290,7 +290,7 @@ def many_streams(port: int, seconds: float) -> Outcome:
 
 
 def many_watchers(port: int, seconds: float) -> Outcome:
-    """One connection opens watch streams without end, and watches a key on each."""
+    """One connection keeps opening watch streams, and watches a key on each."""
     block, create = h2.block(h2.request_fields(WATCH)), h2.message(b"\x0a\x03\x0a\x01k")
 
     def burst(number: int) -> bytes:

@@ -1,4 +1,4 @@
-"""``python -m tests.abuse.table``: what each attack does to the attacker, to others, to memory."""
+"""``python -m tests.abuse.table``: measure each attack's effect on latency and memory."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def row(result: Result) -> str:
 
 
 def measure(attack: str, seconds: float, calm_s: float) -> Result:
-    """Attack a server of its own."""
+    """Start a new server and run one attack against it."""
     with (
         tempfile.TemporaryDirectory(prefix="abuse-") as folder,
         victim(Path(folder), tls=is_under_tls(attack)) as (server, bystander),

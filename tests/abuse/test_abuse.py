@@ -1,6 +1,6 @@
-"""Attacks on the client port: the attacker is stopped or contained, nobody else notices much.
+"""Attacks on the client port are stopped or contained, and other clients are still served.
 
-What it costs the others in time and memory is measured by ``python -m tests.abuse.table``.
+``python -m tests.abuse.table`` measures their cost in latency and memory.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 SECONDS = 0.7
 QUICK = ("rapid_reset", "continuation_flood", "settings_flood", "header_bomb", "ping_flood")
 CALM = "GOAWAY ENHANCE_YOUR_CALM"
-THROWN_OUT = (CALM, "closed")  # "closed": the GOAWAY was lost with what the attacker still sent
-# What must happen to the attacker's first connection; the rest may hold on for a while.
+THROWN_OUT = (CALM, "closed")  # "closed": unread input made the kernel drop the GOAWAY
+# The expected outcome of the attacker's first connection. Attacks not listed may stay connected.
 ENDS = {
     "rapid_reset": THROWN_OUT,
     "made_resets": THROWN_OUT,
@@ -32,7 +32,7 @@ ENDS = {
     "priority_flood": THROWN_OUT,
     "header_bomb": (*THROWN_OUT, "GOAWAY COMPRESSION_ERROR"),
 }
-GROWTH_MB = 350.0  # of which 128 MiB are answers that nobody takes
+GROWTH_MB = 350.0  # 128 MiB of that are unread responses
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +58,7 @@ def under_tls(
         for attack in ATTACKS
     ],
 )
-def test_an_attack_hurts_nobody_else(attack: str, request: pytest.FixtureRequest) -> None:
+def test_an_attack_does_not_harm_other_clients(attack: str, request: pytest.FixtureRequest) -> None:
     name = "under_tls" if attack in UNDER_TLS else "in_the_clear"
     server, bystander = request.getfixturevalue(name)
     result = attacked(attack, server, bystander, SECONDS, calm_s=0.1)

@@ -1,4 +1,4 @@
-"""A client that asks for much and takes nothing waits, costs little, and misses nothing later."""
+"""A client that does not read its large responses is paused, costs little, and loses nothing."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ from tests.kit.scraping import scrape
 pytestmark = pytest.mark.process
 
 ASKED = 100
-LISTED = 6  # keys, more than are held of an answer
-MOST_UNSENT_BYTES = 64 * 1024 * 1024 + 12 * BIG_BYTES  # read before the first ones counted
+LISTED = 6  # keys; too many for the response to be built in memory
+# Reads that start before backpressure applies.
+MOST_UNSENT_BYTES = 64 * 1024 * 1024 + 12 * BIG_BYTES
 
 
 LIST = h2.message(rpc.RangeRequest(key=b"l/", range_end=b"l0").SerializeToString())
@@ -33,7 +34,7 @@ def ask_for_much(client: RawConnection, question: bytes = GET_BIG) -> None:
 
 @pytest.mark.parametrize("question", [GET_BIG, LIST], ids=["key", "list"])
 @pytest.mark.dqlite_only
-def test_answers_that_nobody_takes_are_not_read(tmp_path: Path, question: bytes) -> None:
+def test_reads_are_paused_while_responses_are_unread(tmp_path: Path, question: bytes) -> None:
     with (
         victim(tmp_path, tls=False) as (server, bystander),
         RawConnection(server.address.client_port, (h2.INITIAL_WINDOW_SIZE, 0)) as slow,
@@ -55,7 +56,7 @@ def test_answers_that_nobody_takes_are_not_read(tmp_path: Path, question: bytes)
 
 
 @pytest.mark.dqlite_only
-def test_who_gives_its_requests_up_is_read_for_again(tmp_path: Path) -> None:
+def test_reads_resume_when_the_client_cancels_its_requests(tmp_path: Path) -> None:
     with (
         victim(tmp_path, tls=False) as (server, _),
         RawConnection(server.address.client_port, (h2.INITIAL_WINDOW_SIZE, 0)) as slow,

@@ -1,4 +1,4 @@
-"""The server under attack and the well-behaved client beside it."""
+"""The server under attack, and the well-behaved client that runs during the attack."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from tests.kit.tls_servers import tls_server
 CALL_TIMEOUT_S = 20.0
 BIG_BYTES = 1_000_000
 SETTLE_S = 1.0
-PAUSE_S = 0.005  # between calls: a client, not a load
+PAUSE_S = 0.005  # between calls, so that the client adds little load
 
 
 @dataclass
 class Watched:
-    """What the well-behaved client and the process table saw."""
+    """The well-behaved client's latencies and failures, and the server's memory use."""
 
     latencies_s: list[float] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
@@ -49,7 +49,7 @@ class Watched:
 
 
 class Bystander:
-    """A client that puts and gets by turns, and must be answered rightly whatever happens."""
+    """A client that alternates puts and gets, and must get correct responses during any attack."""
 
     def __init__(self, server: ServerProcess, authority: Authority | None) -> None:
         self._server = server
@@ -66,7 +66,7 @@ class Bystander:
         self._channel.close()
 
     def prepare(self) -> None:
-        """Store what attacks ask for."""
+        """Store the large value that some attacks request."""
         self._put(rpc.PutRequest(key=BIG_KEY, value=bytes(BIG_BYTES)), timeout=CALL_TIMEOUT_S)
 
     def once(self, number: int) -> None:
@@ -76,7 +76,7 @@ class Bystander:
         assert found.kvs[0].value == value
 
     def watch(self, watched: Watched, done: threading.Event, least: int = 20) -> None:
-        """Call until told to stop; never fewer calls than ``least``."""
+        """Make calls and record measurements until ``done`` is set, with a minimum count."""
         number = 0
         while not done.is_set() or number < least:
             number += 1
@@ -102,7 +102,7 @@ class Bystander:
 
 @dataclass
 class Result:
-    """One row of the table."""
+    """The measurements of one attack: one row of the table."""
 
     attack: str
     outcome: Outcome
@@ -114,7 +114,7 @@ class Result:
 
 @contextmanager
 def victim(folder: Path, *, tls: bool) -> Iterator[tuple[ServerProcess, Bystander]]:
-    """Start a lone server and its well-behaved client."""
+    """Start a single server and its well-behaved client."""
     if tls:
         authority = Authority(folder / "pki")
         with tls_server(folder, authority.issue("server")) as server:
@@ -138,7 +138,7 @@ def _with_bystander(
 def attacked(
     attack: str, server: ServerProcess, bystander: Bystander, seconds: float, calm_s: float
 ) -> Result:
-    """Let a client work alone for ``calm_s``, then beside the attack, which has its own process."""
+    """Measure the client alone for ``calm_s``, then during the attack, run as a subprocess."""
     before, during = Watched(), Watched()
     done = threading.Event()
     timer = threading.Timer(calm_s, done.set)

@@ -9,7 +9,7 @@ from tests.http.grpc_site import UNARY_FORMS, Echo
 
 @pytest.fixture(params=UNARY_FORMS)
 def unary_form(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """What the unary methods of ``Echo`` are; a module that uses this is run once for each."""
+    """Run a test module once for each kind of unary handler in ``Echo``: coroutine and promise."""
     form: str = request.param
     monkeypatch.setattr(Echo, "form", form)
     return form

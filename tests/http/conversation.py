@@ -1,4 +1,4 @@
-"""A peer at the server's end of one connection, frame by frame, without sockets."""
+"""A harness that exchanges frames with one ``H2Connection``, without sockets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OK_TRAILERS = ((b"grpc-status", b"0"),)
 
 @dataclass
 class Recorder:
-    """What the connection told its owner."""
+    """An ``H2EventHandler`` that records the connection's events."""
 
     requests: list[Stream] = field(default_factory=list)
     bodies: list[tuple[int, bytes, bool]] = field(default_factory=list)
@@ -40,7 +40,7 @@ class Recorder:
 
 @dataclass
 class RecordedCall:
-    """What a stream told who serves it."""
+    """A ``StreamHandler`` that records the request body."""
 
     seen: Recorder
     stream_id: int
@@ -49,11 +49,11 @@ class RecordedCall:
         self.seen.bodies.append((self.stream_id, data, ended))
 
     def drained(self) -> None:
-        """It waits for nothing."""
+        """Do nothing: this handler never waits to send."""
 
 
 class Conversation:
-    """A connection and its peer; ``open`` has exchanged the prefaces."""
+    """A server-side connection and its scripted peer. ``opened`` exchanges the prefaces."""
 
     def __init__(self, limits: H2Limits | None = None, *, opened: bool = True) -> None:
         self.seen = Recorder()
@@ -65,7 +65,7 @@ class Conversation:
             self.first = self.say(h2.PREFACE + h2.settings())
 
     def say(self, *frames: bytes) -> list[Frame]:
-        """Send frames; return what the server sends until it has nothing more to say."""
+        """Send frames to the server, and return all frames that it sends in response."""
         self.connection.receive(b"".join(frames), self.now_s)
         return self.hear()
 
@@ -84,7 +84,7 @@ class Conversation:
         return self.connection.streams[stream_id]
 
     def answer(self, stream_id: int, body: bytes = b"answer") -> list[Frame]:
-        """Answer a request wholly; return what is sent."""
+        """Make the server send a complete response on a stream, and return the frames sent."""
         encode = self.connection.encoder.encode
         stream = self.stream(stream_id)
         self.connection.respond(stream, encode(OK_HEAD), body, encode(OK_TRAILERS))
@@ -93,10 +93,10 @@ class Conversation:
     def body_of(self, stream_id: int) -> bytes:
         return b"".join(part for number, part, _ in self.seen.bodies if number == stream_id)
 
-    # --- what must have happened ---
+    # --- assertions -------------------------------------------------------------------------------
 
     def alive(self) -> None:
-        """The connection serves on: it answers a ping and takes a new request."""
+        """Assert that the connection still acknowledges a ping and accepts a new request."""
         assert self.seen.end is None, self.seen.end
         self.now_s += 60
         heard = self.say(h2.ping(b"are you?"))
@@ -107,7 +107,7 @@ class Conversation:
         assert [stream.id for stream in self.seen.requests[before:]] == [fresh]
 
     def breaks(self, *frames: bytes, code: int) -> Frame:
-        """The frames are a connection error: GOAWAY with the code is the last that is said."""
+        """Assert that the frames cause a connection error: they end in GOAWAY with ``code``."""
         heard = self.say(*frames)
         assert heard, "nothing was said"
         assert heard[-1].kind == h2.GOAWAY, heard
@@ -118,7 +118,7 @@ class Conversation:
         return heard[-1]
 
     def resets(self, stream_id: int, *frames: bytes, code: int) -> None:
-        """The frames are a stream error: RST_STREAM with the code, and the connection lives."""
+        """Assert that the frames cause RST_STREAM with ``code``, and the connection survives."""
         heard = [one for one in self.say(*frames) if one.kind in (h2.RST_STREAM, h2.GOAWAY)]
         assert [(one.kind, one.stream_id) for one in heard] == [(h2.RST_STREAM, stream_id)], heard
         assert heard[0].code == code, heard[0]
@@ -126,7 +126,7 @@ class Conversation:
         self.alive()
 
     def malformed(self, fields: h2.Fields, *, end_stream: bool = True) -> None:
-        """A request with these fields is malformed (section 8.1.1); its handler never sees it."""
+        """Assert that a request with these headers is reset as malformed and reaches no handler."""
         before = len(self.seen.requests)
         frame = h2.headers(1, fields, end_stream=end_stream)
         heard = self.say(frame)

@@ -1,10 +1,11 @@
-"""Fuzzing the state machine of HTTP/2: ``python -m tests.http.fuzz --minutes 10 --seed 1``.
+"""A fuzzer for the HTTP/2 state machine: ``python -m tests.http.fuzz --minutes 10 --seed 1``.
 
-Three kinds of conversations: ``octets`` (random ones, and right conversations with mistakes put
-in, cut anywhere), ``frames`` (sequences of frames, some of them wrong) and ``client`` (the PyPI
-library h2 as a peer without fault, which must get exactly the answers that were given). An owner
-answers at random. After each step everything that `fuzz_owner` knows must hold. A conversation is
-made of its kind, seed and number alone: ``--only frames:1:234`` repeats one.
+There are three kinds of conversations. ``octets`` sends random bytes, or valid conversations with
+mutations, split anywhere. ``frames`` sends sequences of frames, some of them invalid. ``client``
+uses the h2 library as a correct peer, which must receive exactly the responses that were sent.
+
+The server responds at random, and the invariants in ``fuzz_owner`` are checked after each step. A
+conversation is determined by its kind, seed and number: ``--only frames:1:234`` repeats one.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ HUGE = 1 << 28
 
 
 def octets(draw: Random) -> int:
-    """Random octets, or a conversation with mistakes; return the steps."""
+    """Feed random bytes or a mutated conversation; return the number of steps."""
     owner = Owner(draw, random_limits(draw), faulty=draw.random() < 0.5)
     maker = FrameMaker(draw, 0.0)
     data = maker.begin()
@@ -48,7 +49,7 @@ def octets(draw: Random) -> int:
 
 
 def frames(draw: Random) -> int:
-    """A sequence of frames, some wrong; return the steps."""
+    """Feed a sequence of frames, some of them invalid; return the number of steps."""
     owner = Owner(draw, random_limits(draw), faulty=draw.random() < 0.5)
     maker = FrameMaker(draw, draw.choice((0.0, 0.01, 0.05, 0.3)))
     steps = draw.choice((20, 100, 300))
@@ -70,7 +71,7 @@ KINDS: dict[str, Callable[[Random], int]] = {"octets": octets, "frames": frames,
 
 
 def _end(owner: Owner, *, whole: bool) -> None:
-    """Answer what is open, open all windows; what was answered must come."""
+    """Respond on all open streams, open all windows, and check that every response is sent."""
     if owner.end is None and not owner.connection.owes_since_s and whole:
         owner.finish()
         owner.step(b"")
@@ -92,12 +93,12 @@ def _end(owner: Owner, *, whole: bool) -> None:
 
 
 def converse(kind: str, seed: int, number: int) -> int:
-    """Have one conversation; return its steps, raise what it finds."""
+    """Run one conversation and return its number of steps. A violated invariant raises."""
     return KINDS[kind](Random(f"{kind}:{seed}:{number}"))
 
 
 def slice_of(minutes: float, seed: int) -> int:
-    """Converse for that long; print findings and figures; return how many findings there are."""
+    """Fuzz for ``minutes``, print failures and statistics, and return the number of failures."""
     steps: collections.Counter[str] = collections.Counter()
     found: dict[str, str] = {}
     number, end_s = 0, time.monotonic() + minutes * 60
@@ -124,7 +125,7 @@ def slice_of(minutes: float, seed: int) -> int:
 
 
 def main() -> int:
-    """Run what the command line asks for."""
+    """Run the fuzzer with the command-line options, and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=1.0)
     parser.add_argument("--seed", type=int, default=1)

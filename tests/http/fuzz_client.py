@@ -1,4 +1,4 @@
-"""The PyPI library h2 as a peer that keeps every rule: it must get exactly what was answered."""
+"""The h2 library as a correct peer, which must receive exactly the responses that were sent."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.http.fuzz_owner import Owner
 from tests.kit.raw_h2 import request_fields
 
 STREAMS_AT_ONCE = 20
-PATIENCE = 2_000  # rounds until everything must be answered
+PATIENCE = 2_000  # the most steps until all responses must have arrived
 
 
 class Client:
-    """Sends requests and notes answers."""
+    """A correct HTTP/2 client that sends random requests and records the responses."""
 
     def __init__(self, draw: Random) -> None:
         config = h2.config.H2Configuration(client_side=True, header_encoding=None)
@@ -34,7 +34,7 @@ class Client:
         self.answers: dict[int, bytearray] = defaultdict(bytearray)
         self.fields: dict[int, list[list[tuple[bytes, bytes]]]] = defaultdict(list)
         self.ended: set[int] = set()
-        self.gone: set[int] = set()  # given up by the client
+        self.gone: set[int] = set()  # reset by the client
         self.owed: dict[int, int] = defaultdict(int)
 
     @property
@@ -42,7 +42,7 @@ class Client:
         return [one for one in self.requests if one not in self.ended and one not in self.gone]
 
     def act(self) -> None:
-        """Do something that a client may do."""
+        """Perform one random, valid client action."""
         draw, kind = self.draw, self.draw.randrange(20)
         if kind < 5 and len(self.waiting) < STREAMS_AT_ONCE:
             self.request()
@@ -85,14 +85,14 @@ class Client:
             del self.unsent[number]
 
     def open_windows(self, *, whole: bool) -> None:
-        """Acknowledge what has come of answers, or some of it."""
+        """Return received response bytes to the flow-control windows of some or all streams."""
         for number, owed in list(self.owed.items()):
             if owed and (whole or self.draw.random() < 0.5):
                 self.owed[number] = 0
                 self.h2.acknowledge_received_data(owed, number)
 
     def hear(self, data: bytes) -> None:
-        """Take what the server sent; the library raises if that is against the rules."""
+        """Process the server's output. The library raises if it violates the protocol."""
         for event in self.h2.receive_data(data):
             number = getattr(event, "stream_id", None)
             if isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
@@ -111,7 +111,7 @@ class Client:
 
 
 def client(draw: Random) -> int:
-    """One conversation; return its steps."""
+    """Run one conversation with the h2 library; return the number of steps."""
     limits = H2Limits(
         stream_window_bytes=draw.choice((65_535, 256 * 1024)),
         connection_window_bytes=draw.choice((65_535, 1 << 20)),

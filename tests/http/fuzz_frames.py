@@ -1,4 +1,4 @@
-"""Frames that a peer might send: mostly right, sometimes wrong; and bytes that are neither."""
+"""Generators of fuzzer input: mostly valid frames, some invalid ones, and mutated bytes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SIZES = (0, 0, 1, 5, 100, 1_000, 16_000, h2.DEFAULT_FRAME)
 
 
 class FrameMaker:
-    """Writes a peer's frames one by one; of each ``wrong_rate`` is against the rules."""
+    """Generates a peer's frames; the fraction ``wrong_rate`` violates the protocol."""
 
     def __init__(self, draw: Random, wrong_rate: float) -> None:
         self.draw = draw
@@ -172,7 +172,7 @@ class FrameMaker:
 
 
 def mutated(draw: Random, data: bytes) -> bytes:
-    """Return ``data`` with a few octets or stretches changed."""
+    """Return ``data`` with a few bytes or byte ranges changed."""
     octets = bytearray(data)
     for _ in range(draw.randint(1, 6)):
         at = draw.randrange(len(octets))
@@ -192,7 +192,7 @@ def mutated(draw: Random, data: bytes) -> bytes:
 
 
 def split(draw: Random, data: bytes) -> list[bytes]:
-    """Cut ``data`` at random places, sometimes into single octets."""
+    """Split ``data`` at random positions, sometimes into single bytes."""
     pieces, most = [], draw.choice((1, 9, 40, 1_000, 20_000))
     while data:
         size = draw.randint(1, most)

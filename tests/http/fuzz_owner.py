@@ -1,4 +1,4 @@
-"""A connection, an owner that answers at random, and what must hold after every step."""
+"""A fuzzed connection, a server that responds at random, and the invariants of every step."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from dqlite_py.http.h2.settings import H2Limits, Rate
 from tests.http.fuzz_peer import FRAME_BYTES, FRAME_HEAD_BYTES, Heard, Windows
 
 HEAD = ((b":status", b"200"), (b"content-type", b"application/grpc"))
-CONTROL_BYTES = 64 * 1024  # frames of answers to one step's input that no window limits
-REMEMBERED = 11_000  # resets, heads or fields: the most that anything may keep
+CONTROL_BYTES = 64 * 1024  # control frames that one step's input can cause
+REMEMBERED = 11_000  # the most entries in any cache of resets, heads or fields
 
 
 @dataclass
 class Answer:
-    """What the owner does with one request, and what it knows of it."""
+    """The server's state of one request and its response."""
 
     stream: Stream
     request: bytearray = field(default_factory=bytearray)
@@ -31,7 +31,7 @@ class Answer:
 
 @dataclass
 class Serving:
-    """What the connection keeps of the owner for a stream."""
+    """The ``StreamHandler`` of one fuzzed stream."""
 
     owner: Owner
     answer: Answer
@@ -44,12 +44,12 @@ class Serving:
 
 
 class Owner:
-    """The receiver. Everything that it does comes from ``draw``."""
+    """The ``H2EventHandler`` of a fuzzed connection. All its choices come from ``draw``."""
 
     def __init__(self, draw: Random, limits: H2Limits, *, faulty: bool) -> None:
         self.draw = draw
         self.limits = limits
-        self.faulty = faulty  # it may reset streams and break the connection off by itself
+        self.faulty = faulty  # if so, it may reset streams and end the connection
         self.windows = Windows()
         self.heard = Heard(self.windows)
         self.open: dict[int, Answer] = {}
@@ -59,7 +59,7 @@ class Owner:
         self.connection = Connection(limits, self, self.now_s)
         self._silent = False
 
-    # --- the receiver ---
+    # --- H2EventHandler ---------------------------------------------------------------------------
 
     def request(self, stream: Stream) -> None:
         assert self.end is None
@@ -93,10 +93,10 @@ class Owner:
         assert all(one.done for one in self.open.values())
         self.end = code
 
-    # --- acts ---
+    # --- random actions ---------------------------------------------------------------------------
 
     def act(self) -> None:
-        """Do something that an owner may do, or nothing."""
+        """Perform one random, valid server action, or none."""
         draw, connection = self.draw, self.connection
         if connection.dead:
             return
@@ -118,14 +118,14 @@ class Owner:
             connection.fail(ErrorCode.NO_ERROR, "closed")
 
     def consume(self, answer: Answer) -> None:
-        """Give back a part of what came."""
+        """Acknowledge a random part of the received request body."""
         size = self.draw.randint(0, answer.unconsumed_bytes)
         if size and answer.stream.id in self.open:
             answer.unconsumed_bytes -= size
             self.connection.consumed(answer.stream, size)
 
     def answer(self, answer: Answer) -> None:
-        """Send a part of the answer, or all of it."""
+        """Send a part of the response, or all of it."""
         if answer.done:
             return
         draw, connection, stream = self.draw, self.connection, answer.stream
@@ -150,7 +150,7 @@ class Owner:
         answer.started = True
 
     def finish(self) -> None:
-        """Answer everything."""
+        """Complete every open response."""
         self.connection.sender.room = True
         for answer in list(self.open.values()):
             while not answer.done and answer.stream.id in self.open:
@@ -165,7 +165,7 @@ class Owner:
     # --- steps ---
 
     def step(self, data: bytes) -> bytes:
-        """Let bytes come, do something, send; check everything; return what was sent."""
+        """Feed ``data``, act at random and check all invariants; return the server's output."""
         self.now_s += self.draw.expovariate(20.0)
         self.windows.feed(data)
         self.connection.receive(data, self.now_s)
@@ -176,7 +176,7 @@ class Owner:
         return sent
 
     def send(self) -> bytes:
-        """Take what is to be sent, as the protocol does; check it."""
+        """Collect and check the server's output, as ``H2Protocol`` would write it."""
         sender, sent = self.connection.sender, b""
         while True:
             assert sender.out_bytes <= self._most_out_bytes()
@@ -199,10 +199,10 @@ class Owner:
         trailers = 100 * (len(self.open) + 8)
         return self.limits.output_bytes + FRAME_BYTES + FRAME_HEAD_BYTES + CONTROL_BYTES + trailers
 
-    # --- what always holds ---
+    # --- invariants -------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Check the connection from inside."""
+        """Check the connection's internal state."""
         connection, sender = self.connection, self.connection.sender
         gone = [number for number in self.open if number not in connection.streams]
         for number in gone:
@@ -236,14 +236,14 @@ class Owner:
         assert len(connection.sender.waiting) <= len(connection.streams)
 
     def check_bodies(self) -> None:
-        """What was heard of an answer is a beginning of what was sent."""
+        """Check that each received response body is a prefix of the body that was sent."""
         for number, answer in self.all.items():
             heard = self.heard.bodies.get(number, b"")
             assert answer.sent[: len(heard)] == heard
 
 
 def random_limits(draw: Random) -> H2Limits:
-    """Return limits, often so narrow that they matter."""
+    """Return random limits, often small enough to be reached."""
     generous = Rate(burst=10**6, per_s=10.0**6)
     narrow = Rate(burst=draw.randint(1, 40), per_s=draw.choice((0.1, 1.0, 100.0)))
     rate = narrow if draw.random() < 0.3 else generous

@@ -1,4 +1,4 @@
-"""What a peer of the connection knows: its windows, its streams, and what it has heard."""
+"""The peer's model of a fuzzed connection: its windows, its streams and the frames it received."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ FRAME_HEAD_BYTES = 9
 
 
 class Windows:
-    """What may be sent to the peer, by the frames that the peer has sent.
+    """The peer's flow-control windows, derived from the frames that it has sent.
 
-    A step's frames are all counted before the step's output is looked at, so the widest window
-    within the step is what the output is held against.
+    All input of a step is counted before its output is checked, so the output is compared with the
+    largest window during the step.
     """
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class Windows:
         self.pings: list[bytes] = []
 
     def feed(self, data: bytes) -> None:
-        """Count the whole frames in what the peer sent."""
+        """Update the windows for the complete frames in ``data``."""
         self.widest = dict(self.now)
         self._rest += data
         if not self._begun:
@@ -72,7 +72,7 @@ class Windows:
 
 
 class Heard:
-    """The frames that the connection sends, each checked against what it may send then."""
+    """Records the frames that the server sends, and checks that each is allowed at that point."""
 
     def __init__(self, windows: Windows) -> None:
         self.windows = windows
@@ -89,7 +89,7 @@ class Heard:
         self._rest = b""
 
     def take(self, data: bytes) -> list[Frame]:
-        """Check a step's output, which is whole frames."""
+        """Check one step's output, which must consist of complete frames, and return the frames."""
         frames, rest = h2.parse(data)
         assert not rest, "half a frame"
         spent: dict[int, int] = defaultdict(int)

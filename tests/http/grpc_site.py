@@ -1,4 +1,4 @@
-"""A client port in memory, on virtual time: connections without sockets, calls by hand."""
+"""An in-memory client port on virtual time, with hand-written gRPC calls and no sockets."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ PIECE = 16_384
 
 
 class PortTransport(FakeTransport):
-    """A transport that can be handed to another protocol, as the port does.
+    """A fake transport that supports ``set_protocol``, which the port needs.
 
-    Its peer closes when the server has said its last word, unless it ``stays``.
+    Its peer disconnects when the server half-closes, unless ``stays`` is set.
     """
 
     stays = False
@@ -51,9 +51,9 @@ class PortTransport(FakeTransport):
 
 @dataclass
 class Answer:
-    """What a client has of one call."""
+    """The part of one call's response that the client has received so far."""
 
-    fields: list[dict[str, str]] = field(default_factory=list)  # of each block
+    fields: list[dict[str, str]] = field(default_factory=list)  # one per header block
     body: bytearray = field(default_factory=bytearray)
     ended: bool = False
     reset: int | None = None
@@ -64,7 +64,7 @@ class Answer:
 
     @property
     def status(self) -> tuple[int, str]:
-        """The status of a call that has ended: code and message as they travel."""
+        """The status code and the still percent-encoded message of a finished call."""
         assert self.ended
         trailers = self.fields[-1]
         return int(trailers["grpc-status"]), trailers.get("grpc-message", "")
@@ -75,7 +75,7 @@ class Answer:
 
     @property
     def messages(self) -> list[tuple[int, bytes]]:
-        """The whole messages that came, with their flags."""
+        """The complete messages received, each with its compression flag."""
         found, body, at = [], bytes(self.body), 0
         while len(body) >= at + 5:
             end = at + 5 + h2.number(body[at + 1 : at + 5])
@@ -87,18 +87,18 @@ class Answer:
 
 
 class Peer:
-    """A client's end of a connection, which is HTTP/2 once it has said so."""
+    """The client's end of an in-memory HTTP/2 connection."""
 
     def __init__(self, transport: PortTransport) -> None:
         self.transport = transport
         self.answers: dict[int, Answer] = {}
-        self.frames: list[h2.Frame] = []  # all that came, without the bodies of DATA
+        self.frames: list[h2.Frame] = []  # all frames received
         self._decoder = hpack.Decoder()
         self._next_id = 1
         self._ponged = 0
 
     async def send(self, *frames: bytes) -> None:
-        """Send frames at once and let everything run that can."""
+        """Send frames in one write, and run the event loop until it is idle."""
         self.transport.receive(b"".join(frames))
         await settle()
         self.hear()
@@ -106,7 +106,7 @@ class Peer:
     async def call(
         self, path: str, body: bytes = b"", *more: tuple[bytes, bytes], end: bool = True
     ) -> Answer:
-        """Begin a call and send ``body``; return its answer, which grows."""
+        """Start a call and send ``body``; return its response, which fills as frames arrive."""
         number = self.begin()
         pieces = [body[at : at + PIECE] for at in range(0, len(body), PIECE)]
         fields = h2.request_fields(path.encode(), *more)
@@ -117,7 +117,7 @@ class Peer:
         return self.answers[number]
 
     def begin(self) -> int:
-        """Return the number of a new stream."""
+        """Allocate a new stream and return its id."""
         number, self._next_id = self._next_id, self._next_id + 2
         self.answers[number] = Answer()
         return number
@@ -126,7 +126,7 @@ class Peer:
         return next(one for one, known in self.answers.items() if known is answer)
 
     def hear(self) -> list[h2.Frame]:
-        """Take what has come; return the frames."""
+        """Process the server's new output, and return its frames."""
         frames, rest = h2.parse(bytes(self.transport.sent))
         self.transport.sent[:] = rest
         for frame in frames:
@@ -138,7 +138,7 @@ class Peer:
         return [one for one in self.frames if one.kind == kind]
 
     async def ponged(self) -> None:
-        """Answer the pings that came."""
+        """Acknowledge the pings that have arrived."""
         self.hear()
         asked = [one.payload for one in self.frames if (one.kind, one.flags) == (h2.PING, 0)]
         await self.send(*(h2.ping(payload, ack=True) for payload in asked[self._ponged :]))
@@ -146,7 +146,7 @@ class Peer:
 
     @property
     def goaways(self) -> list[tuple[int, int, bytes]]:
-        """Last stream, code and reason of each."""
+        """The last stream id, error code and reason of each GOAWAY frame received."""
         found = self.of_kind(h2.GOAWAY)
         return [(one.last_stream_id, one.code, one.payload[8:]) for one in found]
 
@@ -164,7 +164,7 @@ class Peer:
 
 
 class Site:
-    """A client port with the methods of a test; see `serving`."""
+    """An in-memory client port that serves a test's gRPC methods."""
 
     def __init__(
         self,
@@ -201,14 +201,14 @@ class Site:
         self.port = ClientPort(port)
 
     def arrive(self, address: str = "198.51.100.1", **extra: Any) -> PortTransport:
-        """A client connects and has said nothing yet."""
+        """Connect a client that has not sent anything yet."""
         transport = PortTransport(None, {"peername": (address, 1), **extra})
         transport.protocol = Arriving(self.port)
         transport.connect()
         return transport
 
     async def connect(self, *settings: bytes, address: str = "198.51.100.1") -> Peer:
-        """A client of HTTP/2; without ``settings`` its windows are wide open."""
+        """Connect an HTTP/2 client. Without ``settings``, its windows are wide open."""
         peer = Peer(self.arrive(address))
         await peer.send(h2.PREFACE, *(settings or (WIDE,)))
         return peer
@@ -223,7 +223,7 @@ class Site:
 
 
 def serving(scene: Callable[[Site], Awaitable[None]], *methods: Method, **options: Any) -> Site:
-    """Play a scene; afterwards the port stops, and nothing may be left of what it held."""
+    """Run a scenario, then stop the port and check that it has released everything."""
     sites = []
 
     async def main() -> None:
@@ -242,7 +242,7 @@ def serving(scene: Callable[[Site], Awaitable[None]], *methods: Method, **option
 
 
 class Go(asyncio.Event):
-    """An event that gives answers too."""
+    """An event that also resolves the promises of waiting calls when it is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -259,9 +259,9 @@ UNARY_FORMS = ("coroutine", "answer")
 
 
 class Echo:
-    """Methods that answer with what they are asked, and take note of calls and cancellations.
+    """gRPC methods that echo their requests, and record calls and cancellations.
 
-    ``form`` is what the unary ones are: coroutines, or functions that return an answer to come.
+    ``form`` selects whether the unary handlers are coroutines or return promises.
     """
 
     form = UNARY_FORMS[0]

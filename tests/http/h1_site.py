@@ -1,4 +1,4 @@
-"""One HTTP/1.1 connection in memory, on virtual time, with a handler that tests write."""
+"""An in-memory HTTP/1.1 connection on virtual time, with a handler that the test supplies."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LIMITS = Http1Limits(
 
 
 class Site:
-    """The connection, what its handler was asked, and what its observers were told."""
+    """One HTTP/1.1 connection, with a record of its requests and its observer's events."""
 
     def __init__(
         self, handler: WebHandler, owner: asyncio.TaskGroup, secure: bool, extra: dict[str, Any]
@@ -63,7 +63,7 @@ class Site:
         self.closed_count += 1
 
     async def send(self, *pieces: bytes) -> None:
-        """Send pieces, each of which is dealt with before the next."""
+        """Send the chunks, letting the server process each before the next."""
         for piece in pieces:
             self.transport.receive(piece)
             await settle()
@@ -83,7 +83,7 @@ def serving(
     secure: bool = False,
     extra: dict[str, Any] | None = None,
 ) -> Site:
-    """Run a scenario; afterwards the client goes, and nothing may be left running."""
+    """Run a scenario, then disconnect the client and check that no task is left."""
     sites = []
 
     async def main() -> None:
@@ -100,7 +100,7 @@ def serving(
 
 
 async def hello(request: WebRequest, response: WebResponse) -> None:
-    """Answer with the path."""
+    """Respond with the request's path."""
     body = request.path.encode()
     await response.start(200, [("content-type", "text/plain")], body_bytes=len(body))
     await response.write(body)

@@ -1,4 +1,4 @@
-"""Header blocks written by hand, field by field, right or wrong (RFC 7541 section 6)."""
+"""Builders for valid and invalid HPACK header blocks, field by field (RFC 7541 section 6)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ EVERY_STATIC_INDEX = range(1, FIRST_DYNAMIC)
 
 
 def integer(value: int, form: tuple[int, int]) -> bytes:
-    """Return ``value`` behind the pattern of ``form`` (section 5.1)."""
+    """Return ``value`` encoded with the bit pattern and prefix size of ``form`` (section 5.1)."""
     pattern, prefix_bits = form
     most = (1 << prefix_bits) - 1
     if value < most:

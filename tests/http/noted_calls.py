@@ -1,4 +1,4 @@
-"""What a server tells of its calls, kept for a test."""
+"""A ``CallObserver`` that records calls for tests."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dqlite_py.http.grpc.service import Code, Refused
 
 
 class NotedCalls:
-    """The product's side of calls: any error but a refusal is INTERNAL."""
+    """Records gRPC calls, and maps every exception other than GrpcError to INTERNAL."""
 
     stopped = Refused(Code.UNAVAILABLE, "server stopped")
 

@@ -1,7 +1,7 @@
 """``python -m tests.http.rules_table``: print the rules of HTTP/2, each with its test.
 
-A rule is a test whose name begins with the number of its section, ``test_5_1_1_...``; what it
-demands is the first sentence of its docstring or, where there is none, its name.
+A rule is a test whose name starts with a section number, such as ``test_5_1_1_...``. Its
+description is the first paragraph of the docstring, or else the test's name.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ HEADS = {
 
 @dataclass(frozen=True)
 class Rule:
-    """One row."""
+    """One rule of an RFC with its test: a row of the table."""
 
     document: str
     section: tuple[int, ...]
@@ -46,7 +46,7 @@ class Rule:
 
 
 def rules() -> list[Rule]:
-    """Return every rule that a test holds, by document and section."""
+    """Return every tested rule, sorted by RFC and section."""
     found = [
         rule
         for document, patterns in SOURCES.items()
@@ -71,7 +71,7 @@ def _rules_of(path: Path, document: str) -> Iterator[Rule]:
 
 
 def table() -> str:
-    """Return the whole page."""
+    """Return the table of rules as a Markdown page."""
     lines = [INTRODUCTION.rstrip()]
     document = ""
     for rule in rules():

@@ -1,4 +1,4 @@
-"""Connections that arrive: which protocol they speak, and how many there may be."""
+"""New connections: protocol detection and connection limits."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def page(request: Any, response: Any) -> None:
 
 
 @pytest.mark.parametrize("cut", range(1, 31))
-def test_http_2_is_known_however_its_first_bytes_are_cut(cut: int) -> None:
+def test_http_2_is_detected_however_its_first_bytes_are_split(cut: int) -> None:
     async def scene(site: Site) -> None:
         peer = Peer(site.arrive())
         await peer.send(FIRST[:cut])
@@ -39,7 +39,7 @@ def test_http_2_is_known_however_its_first_bytes_are_cut(cut: int) -> None:
 
 
 @pytest.mark.parametrize("cut", range(1, 31))
-def test_http_1_is_known_however_its_first_bytes_are_cut(cut: int) -> None:
+def test_http_1_is_detected_however_its_first_bytes_are_split(cut: int) -> None:
     async def scene(site: Site) -> None:
         transport = site.arrive()
         transport.receive(REQUEST[:cut])
@@ -69,7 +69,7 @@ def test_first_bytes_may_come_one_by_one(first: bytes) -> None:
 
 
 @pytest.mark.parametrize("nearly", [b"P", b"PR", b"PRI"])
-def test_the_beginning_of_the_preface_alone_is_waited_for(nearly: bytes) -> None:
+def test_a_partial_preface_waits_for_more_bytes(nearly: bytes) -> None:
     async def scene(site: Site) -> None:
         transport = site.arrive()
         transport.receive(nearly)
@@ -84,7 +84,7 @@ def test_the_beginning_of_the_preface_alone_is_waited_for(nearly: bytes) -> None
 
 @pytest.mark.parametrize("rest", [b"HTTP/3.0\r\n\r\n", b"\0" * 30, b"HTTP/2.0\r\n\r\nSM\r\n\rx"])
 @pytest.mark.parametrize("cut", [0, 1, 6])
-def test_a_broken_preface_is_told_in_the_language_of_http_2(cut: int, rest: bytes) -> None:
+def test_an_invalid_preface_gets_an_http_2_error(cut: int, rest: bytes) -> None:
     async def scene(site: Site) -> None:
         peer = Peer(site.arrive())
         if cut:
@@ -106,7 +106,7 @@ def test_a_broken_preface_is_told_in_the_language_of_http_2(cut: int, rest: byte
         b"\xff",
     ],
 )
-def test_what_is_no_http_is_closed_without_a_word(said: bytes) -> None:
+def test_a_non_http_connection_is_closed_without_a_response(said: bytes) -> None:
     async def scene(site: Site) -> None:
         transport = site.arrive()
         for octet in said:
@@ -120,7 +120,7 @@ def test_what_is_no_http_is_closed_without_a_word(said: bytes) -> None:
 
 
 @pytest.mark.parametrize("said", [b"GET /" + b"a" * 100_000, b"a" * 5_000 + b"\r\n\r\n"])
-def test_a_line_without_end_is_refused_by_http_1(said: bytes) -> None:
+def test_an_endless_request_line_is_rejected_by_http_1(said: bytes) -> None:
     async def scene(site: Site) -> None:
         transport = site.arrive()
         transport.receive(said)
@@ -131,7 +131,7 @@ def test_a_line_without_end_is_refused_by_http_1(said: bytes) -> None:
 
 
 @pytest.mark.parametrize("agreed", ["http/1.1", None])
-def test_the_preface_of_http_2_is_no_request_of_http_1(agreed: str | None) -> None:
+def test_the_http_2_preface_is_not_a_valid_http_1_request(agreed: str | None) -> None:
     async def scene(site: Site) -> None:
         transport = site.arrive(ssl_object=Negotiated(agreed), sslcontext=object())
         transport.secure = True
@@ -152,7 +152,7 @@ class Negotiated:
 
 
 @pytest.mark.parametrize(("agreed", "is_h2"), [("h2", True), ("http/1.1", False), (None, True)])
-def test_what_tls_agreed_on_counts(agreed: str | None, is_h2: bool) -> None:
+def test_alpn_takes_precedence_over_the_first_bytes(agreed: str | None, is_h2: bool) -> None:
     async def scene(site: Site) -> None:
         transport = site.arrive(ssl_object=Negotiated(agreed), sslcontext=object())
         transport.secure = True
@@ -164,7 +164,7 @@ def test_what_tls_agreed_on_counts(agreed: str | None, is_h2: bool) -> None:
 
 
 @pytest.mark.parametrize("said", [b"", b"P"])
-def test_a_client_that_does_not_say_what_it_speaks_is_closed(said: bytes) -> None:
+def test_a_client_that_sends_nothing_times_out(said: bytes) -> None:
     async def scene(site: Site) -> None:
         transport = site.arrive()
         if said:
@@ -178,7 +178,7 @@ def test_a_client_that_does_not_say_what_it_speaks_is_closed(said: bytes) -> Non
     assert site.counted == ["slow_writer"]
 
 
-def test_a_client_that_ends_before_it_says_anything_is_forgotten() -> None:
+def test_a_client_that_disconnects_before_sending_is_unregistered() -> None:
     async def scene(site: Site) -> None:
         transport = site.arrive()
         transport.end()
@@ -211,7 +211,7 @@ def test_connections_of_one_address_are_bounded() -> None:
     serving(scene, *echo.methods, connections=ConnectionLimits(connections_of_address=2))
 
 
-def test_who_has_asked_for_nothing_makes_room_first_and_the_oldest_of_them() -> None:
+def test_the_oldest_unused_connection_is_evicted_first() -> None:
     async def scene(site: Site) -> None:
         useful = await site.connect()
         assert (await useful.call("/t.T/Unary", QUESTION)).status == (Code.OK, "")
@@ -236,7 +236,7 @@ def silent_goaways(peers: list[Peer]) -> list[tuple[int, int, bytes]]:
     return [one for peer in peers for one in peer.goaways]
 
 
-def test_of_those_that_have_asked_the_longest_idle_makes_room() -> None:
+def test_among_used_connections_the_longest_idle_is_evicted() -> None:
     async def scene(site: Site) -> None:
         busy = await site.connect()
         await busy.call("/t.T/Waits", QUESTION)
@@ -262,7 +262,7 @@ def test_of_those_that_have_asked_the_longest_idle_makes_room() -> None:
     serving(scene, *Echo().methods, web=page, connections=limits)
 
 
-def test_connections_in_sum_are_bounded() -> None:
+def test_the_total_number_of_connections_is_limited() -> None:
     async def scene(site: Site) -> None:
         peers = [await site.connect(address=f"192.0.2.{number}") for number in range(3)]
         refused = site.arrive("192.0.2.9")
@@ -291,7 +291,7 @@ def test_clients_of_unix_sockets_count_as_one_address() -> None:
     ("address", "known"),
     [("198.51.100.7", "198.51.100.7"), ("::ffff:198.51.100.7", "198.51.100.7"), ("::1", "::1")],
 )
-def test_whose_a_request_is_is_known_however_it_comes(address: str, known: str) -> None:
+def test_handlers_get_the_client_address_with_every_protocol(address: str, known: str) -> None:
     async def scene(site: Site) -> None:
         site.arrive(address).receive(REQUEST)
         peer = await site.connect(address=address)

@@ -1,4 +1,4 @@
-"""The kernel asks for clients that say nothing: HTTP/1.1 has no pings of its own."""
+"""TCP keepalive probes idle clients, because HTTP/1.1 has no pings."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KEEPALIVE_TIMER = "02"  # in the column of timers in proc(5)
 
 
 async def timer_of(number: int) -> str:
-    """Connect; return which timer runs for the server's end of the connection."""
+    """Connect, and return the kernel timer that runs for the server's end of the connection."""
     _, writer = await asyncio.open_connection("127.0.0.1", number)
     client = writer.get_extra_info("sockname")[1]
     timer = timer_between(number, client)

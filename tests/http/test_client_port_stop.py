@@ -1,4 +1,4 @@
-"""A server that stops gives every answer that it has, within its grace."""
+"""A stopping server sends all pending responses within its grace period."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
 LARGE = "/test.Test/Large"
-LARGE_BYTES = 1_000_000  # many times what the client's window admits at a time
-GRACE_S = 60.0  # more than this takes: whoever needs it all has not noticed that all is done
+LARGE_BYTES = 1_000_000  # many times the client's window
+GRACE_S = 60.0  # far longer than needed; reaching it means the server missed the end
 
 
 async def large(_request: bytes, _call: Call) -> bytes:
@@ -53,7 +53,7 @@ def port(
 
 
 class Client:
-    """Reads an answer with the smallest windows that there are, and acknowledges pings."""
+    """A client that reads a response with minimal windows, and acknowledges pings."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
@@ -62,7 +62,7 @@ class Client:
         self.ended = False
 
     async def frames(self) -> list[h2.Frame]:
-        """Return the next frames; none at the end."""
+        """Return the next frames, or an empty list at the end of the connection."""
         try:
             data = await self._reader.read(65536)
         except ConnectionError:
@@ -80,7 +80,7 @@ class Client:
         return frames if data else []
 
 
-def test_an_answer_that_waits_for_windows_is_given_before_the_server_stops() -> None:
+def test_a_response_blocked_by_flow_control_is_sent_before_shutdown() -> None:
     async def scene() -> None:
         server = port()
         (number,) = await server.start([Bind("127.0.0.1", 0)])
@@ -103,7 +103,7 @@ def test_an_answer_that_waits_for_windows_is_given_before_the_server_stops() -> 
     asyncio.run(scene())
 
 
-def test_a_client_that_takes_nothing_does_not_hold_up_the_stop() -> None:
+def test_a_client_that_does_not_read_does_not_block_shutdown() -> None:
     async def answers(request: Any, response: Any) -> None:
         await response.start(200, [])
         await response.write(bytes(10_000))
@@ -121,7 +121,7 @@ def test_a_client_that_takes_nothing_does_not_hold_up_the_stop() -> None:
     serving(scene, web=answers)
 
 
-def test_a_handler_that_does_not_end_does_not_hold_up_the_stop() -> None:
+def test_a_handler_that_never_ends_does_not_block_shutdown() -> None:
     ended = asyncio.Event()
 
     async def stubborn(request: Any, response: Any) -> None:
@@ -148,7 +148,7 @@ async def stopped_soon(site: Site) -> None:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_unix_socket_goes_with_its_server(
+def test_shutdown_removes_the_unix_socket(
     run: Callable[[Coroutine[Any, Any, None]], None], tmp_path: Path
 ) -> None:
     place, other = tmp_path / "socket", tmp_path / "other"

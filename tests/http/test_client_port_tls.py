@@ -27,7 +27,7 @@ Scene = Callable[["Secure"], Awaitable[None]]
 
 
 class Secure:
-    """A port under TLS and its clients."""
+    """A TLS client port and its test clients."""
 
     def __init__(self, server: ClientPort, number: int, trusted: Path, counted: list[str]) -> None:
         self.server = server
@@ -49,7 +49,7 @@ class Secure:
         return self._kept((reader, writer))
 
     async def until(self, count: int) -> None:
-        """Wait until so many connections are counted."""
+        """Wait until the port has registered this many connections."""
         while len(self.server.connections) != count:
             await asyncio.sleep(0)
 
@@ -127,7 +127,7 @@ def test_silent_connections_count_before_their_handshake(play: Callable[..., Non
     play(scene, ConnectionLimits(connections_of_address=2))
 
 
-def test_who_hangs_up_in_a_handshake_makes_room(play: Callable[..., None]) -> None:
+def test_a_disconnect_during_the_handshake_frees_the_slot(play: Callable[..., None]) -> None:
     async def scene(clients: Secure) -> None:
         await clients.silent(HELLO_START)
         await clients.until(1)
@@ -140,7 +140,7 @@ def test_who_hangs_up_in_a_handshake_makes_room(play: Callable[..., None]) -> No
     play(scene, ConnectionLimits(connections_of_address=1))
 
 
-def test_a_handshake_has_its_time(play: Callable[..., None]) -> None:
+def test_a_handshake_times_out(play: Callable[..., None]) -> None:
     async def scene(clients: Secure) -> None:
         reader, _ = await clients.silent(HELLO_START)
         await clients.until(1)
@@ -173,12 +173,12 @@ def subject(*names: tuple[str, str]) -> dict[str, object]:
     return {"subject": tuple((pair,) for pair in names)}
 
 
-def test_of_several_common_names_the_last_counts_as_it_does_for_etcd() -> None:
+def test_the_last_of_several_common_names_is_used_as_in_etcd() -> None:
     certificate = subject(("commonName", "a"), ("organizationName", "o"), ("commonName", "b"))
     assert common_name(certificate) == "b"
 
 
-def test_a_client_without_certificate_or_name_has_none() -> None:
+def test_the_common_name_is_none_without_a_certificate_or_name() -> None:
     assert common_name(None) is None
     assert common_name({}) is None
     assert common_name(subject(("organizationName", "o"))) is None

@@ -1,4 +1,4 @@
-"""Unary handlers that return an answer to come, and so have no task."""
+"""Unary handlers that return a promise, and therefore need no task."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ QUESTION = h2.message(b"?")
 
 
 class Later:
-    """A method whose answers the test gives."""
+    """A gRPC method whose promises the test resolves."""
 
     def __init__(self) -> None:
         self.answers: list[Answer[object]] = []
@@ -31,7 +31,7 @@ class Later:
         return self.answers[-1]
 
 
-def test_a_handler_that_returns_an_answer_has_no_task() -> None:
+def test_a_handler_that_returns_a_promise_has_no_task() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         before = asyncio.all_tasks()
@@ -49,7 +49,7 @@ def test_a_handler_that_returns_an_answer_has_no_task() -> None:
     assert site.handled == [(PATH, Code.OK)]
 
 
-def test_an_answer_that_is_there_already_leaves_with_the_turn_that_brought_the_request() -> None:
+def test_a_resolved_promise_is_sent_in_the_iteration_of_its_request() -> None:
     def at_once(request: bytes, _call: Call) -> Answer[bytes]:
         answer: Answer[bytes] = Answer()
         if request == b"?":
@@ -69,7 +69,7 @@ def test_an_answer_that_is_there_already_leaves_with_the_turn_that_brought_the_r
     serving(scene, Method(PATH, Kind.UNARY, bytes, at_once))
 
 
-def test_answers_of_one_turn_leave_in_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_responses_of_one_iteration_are_sent_in_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
     writes: list[int] = []
     take = Sender.take
 
@@ -123,7 +123,7 @@ def bad_step(answer: Answer[object]) -> None:
         (bad_step, (Code.INTERNAL, "broken: step"), 1),
     ],
 )
-def test_an_error_given_as_the_answer_has_the_status_of_one_that_is_raised(
+def test_a_failed_promise_has_the_same_status_as_a_raised_error(
     give: Callable[[Answer[object]], None], status: tuple[int, str], failures: int
 ) -> None:
     async def scene(site: Site) -> None:
@@ -141,7 +141,7 @@ def test_an_error_given_as_the_answer_has_the_status_of_one_that_is_raised(
     assert len(site.failures) == failures
 
 
-def test_one_answer_that_is_no_message_leaves_the_others_alone() -> None:
+def test_an_invalid_result_does_not_affect_other_calls() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answers = [await peer.call(PATH, QUESTION) for _ in range(2)]
@@ -155,7 +155,7 @@ def test_one_answer_that_is_no_message_leaves_the_others_alone() -> None:
     serving(scene, later.method)
 
 
-def test_a_handler_that_refuses_at_once_ends_its_call_only() -> None:
+def test_a_handler_that_raises_immediately_fails_only_its_call() -> None:
     def refuse(_request: bytes, _call: Call) -> Answer[bytes]:
         raise Refused(Code.RESOURCE_EXHAUSTED, "too many")
 
@@ -169,7 +169,7 @@ def test_a_handler_that_refuses_at_once_ends_its_call_only() -> None:
     assert site.handled == [(PATH, Code.RESOURCE_EXHAUSTED)] * 2
 
 
-def test_a_first_attempt_that_brought_nothing_goes_on_in_a_task() -> None:
+def test_a_promise_that_needs_a_retry_continues_in_a_task() -> None:
     async def again() -> object:
         await asyncio.sleep(1)
         return b"second"
@@ -192,7 +192,7 @@ def test_a_first_attempt_that_brought_nothing_goes_on_in_a_task() -> None:
 
 
 @pytest.mark.parametrize("given_first", [False, True])
-def test_an_answer_and_a_client_that_leaves_may_come_in_either_order(given_first: bool) -> None:
+def test_resolution_and_disconnect_may_happen_in_either_order(given_first: bool) -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await peer.call(PATH, QUESTION)
@@ -209,7 +209,7 @@ def test_an_answer_and_a_client_that_leaves_may_come_in_either_order(given_first
     assert site.handled == [(PATH, Code.CANCELLED)]
 
 
-def test_a_handler_whose_client_leaves_before_its_first_step_is_closed() -> None:
+def test_a_handler_coroutine_is_closed_if_cancelled_before_it_starts() -> None:
     begun: list[bool] = []
 
     async def handler(_request: bytes, _call: Call) -> bytes:

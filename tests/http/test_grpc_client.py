@@ -1,4 +1,4 @@
-"""Calls that a server makes itself: the answers of grpcio's server, and of others that are none."""
+"""``call_unary`` against grpcio's server, and against servers that misbehave."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def answered(
     handler: Callable[[bytes, grpc.aio.ServicerContext], Awaitable[bytes]],
     message: bytes = b"hello",
 ) -> bytes:
-    """Ask grpcio's server."""
+    """Call a grpcio server that runs ``handler``, and return the response."""
 
     async def main() -> bytes:
         server = grpc.aio.server()
@@ -40,7 +40,7 @@ def answered(
 
 
 def met(*said: bytes) -> Refused:
-    """Ask a server that says this, whatever it hears, and hangs up."""
+    """Call a server that sends these bytes and disconnects, and return the resulting error."""
 
     ended = asyncio.Event()
 
@@ -67,14 +67,14 @@ def met(*said: bytes) -> Refused:
     return refused.value
 
 
-def test_an_answer_of_any_allowed_size_arrives_whole() -> None:
+def test_a_large_response_arrives_intact() -> None:
     async def echo(request: bytes, _context: grpc.aio.ServicerContext) -> bytes:
         return request * 150_000
 
     assert answered(echo) == b"hello" * 150_000
 
 
-def test_a_larger_one_is_refused() -> None:
+def test_a_response_over_the_limit_is_rejected() -> None:
     async def echo(_request: bytes, _context: grpc.aio.ServicerContext) -> bytes:
         return bytes(UNARY_RESPONSE_MAX_BYTES + 1)
 
@@ -82,7 +82,7 @@ def test_a_larger_one_is_refused() -> None:
         answered(echo)
 
 
-def test_a_refusal_has_its_code_and_text() -> None:
+def test_an_error_status_has_its_code_and_message() -> None:
     async def refuse(_request: bytes, context: grpc.aio.ServicerContext) -> bytes:
         await context.abort(grpc.StatusCode.UNAUTHENTICATED, "Zugang verweigert: 100 % nötig")
         raise AssertionError
@@ -104,7 +104,7 @@ def test_a_server_of_another_protocol_is_unavailable() -> None:
     assert "gRPC" in met(b"HTTP/1.1 400 Bad Request\r\n\r\n").text
 
 
-def test_a_page_is_no_answer() -> None:
+def test_a_non_grpc_response_is_an_unknown_error() -> None:
     block = HeaderEncoder().encode(((b":status", b"404"),))
     flags = h2.END_HEADERS | h2.END_STREAM
     page = met(h2.settings(), h2.frame(h2.HEADERS, flags, 1, block))

@@ -1,4 +1,4 @@
-"""How connections end: leaving in good order, signs of life, pings, peers that are slow."""
+"""The end of HTTP/2 connections: graceful shutdown, keepalive, ping policy and slow peers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def pings(peer: Peer) -> int:
     return sum((one.kind, one.flags) == PINGS for one in peer.frames)
 
 
-def test_leaving_serves_what_was_under_way_and_refuses_what_comes_later() -> None:
+def test_shutdown_serves_streams_in_flight_and_refuses_later_ones() -> None:
     echo = Echo()
 
     async def scene(site: Site) -> None:
@@ -55,7 +55,7 @@ def test_leaving_serves_what_was_under_way_and_refuses_what_comes_later() -> Non
     assert site.counted == []
 
 
-def test_leaving_an_idle_client_closes_when_it_has_answered() -> None:
+def test_shutdown_closes_an_idle_connection_after_its_ping_ack() -> None:
     async def scene(site: Site) -> None:
         peer, silent = await site.connect(), site.arrive()
         async with asyncio.TaskGroup() as group:
@@ -70,7 +70,7 @@ def test_leaving_an_idle_client_closes_when_it_has_answered() -> None:
     serving(scene)
 
 
-def test_a_client_that_pongs_again_and_again_is_told_once() -> None:
+def test_repeated_ping_acks_cause_only_one_final_goaway() -> None:
     echo = Echo()
 
     async def scene(site: Site) -> None:
@@ -103,7 +103,7 @@ def test_connections_that_come_while_the_port_stops_are_closed() -> None:
     serving(scene, *Echo().methods)
 
 
-def test_an_idle_client_is_asked_for_a_sign_of_life_after_two_hours() -> None:
+def test_an_idle_client_is_pinged_after_two_hours() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         await asyncio.sleep(7_198)
@@ -121,7 +121,7 @@ def test_an_idle_client_is_asked_for_a_sign_of_life_after_two_hours() -> None:
     assert site.counted == []
 
 
-def test_a_client_without_a_sign_of_life_is_gone_20_seconds_later() -> None:
+def test_a_client_that_ignores_the_ping_is_closed_after_20_seconds() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         await peer.call(WAITS, QUESTION)
@@ -138,7 +138,7 @@ def test_a_client_without_a_sign_of_life_is_gone_20_seconds_later() -> None:
     assert site.counted == ["no_sign_of_life"]
 
 
-def test_a_client_that_says_anything_is_not_asked() -> None:
+def test_an_active_client_is_not_pinged() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         for _ in range(10):
@@ -150,7 +150,7 @@ def test_a_client_that_says_anything_is_not_asked() -> None:
 
 
 async def ping_every(peer: Peer, seconds: float, count: int) -> int:
-    """Ping; return how many were answered before the connection was ended."""
+    """Send pings, and return how many were acknowledged before the connection was closed."""
     for number in range(count):
         await peer.send(h2.ping())
         if peer.goaways:
@@ -166,7 +166,7 @@ async def ping_every(peer: Peer, seconds: float, count: int) -> int:
 def test_pings_closer_together_than_allowed_end_the_connection(
     streams: bool, seconds: float, answered: int
 ) -> None:
-    """The first is free and two are forgiven, as grpc-go with etcd's minimum of 5 s does it."""
+    """As in grpc-go with etcd's 5 s minimum, the first ping is free and two strikes are allowed."""
 
     async def scene(site: Site) -> None:
         peer = await site.connect()
@@ -183,7 +183,7 @@ def test_pings_closer_together_than_allowed_end_the_connection(
     assert site.counted == (["enhance_your_calm"] if answered == 3 else [])
 
 
-def test_what_the_server_sends_forgives_pings() -> None:
+def test_server_output_resets_the_ping_strikes() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         for _ in range(20):
@@ -213,7 +213,7 @@ def test_strikes_do_not_end_other_connections() -> None:
         ((h2.PREFACE, h2.settings(), h2.headers(1, end_headers=False)), 30.0),
     ],
 )
-def test_a_client_that_stops_in_the_middle_is_ended(
+def test_a_client_that_stalls_mid_frame_is_disconnected(
     said: tuple[bytes, ...], limit_s: float
 ) -> None:
     async def scene(site: Site) -> None:
@@ -233,7 +233,7 @@ def test_a_client_that_stops_in_the_middle_is_ended(
     assert site.counted == ["slow_writer"]
 
 
-def test_a_client_that_we_do_not_read_is_no_slow_writer() -> None:
+def test_the_frame_timeout_does_not_apply_while_reading_is_paused() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         peer.transport.stalled = True
@@ -249,7 +249,7 @@ def test_a_client_that_we_do_not_read_is_no_slow_writer() -> None:
     assert site.counted == ["slow_reader"]
 
 
-def test_a_client_of_many_broken_rules_costs_one_count() -> None:
+def test_many_protocol_errors_of_one_client_are_counted_once() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         await peer.call(WAITS, QUESTION)

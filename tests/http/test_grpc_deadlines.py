@@ -1,4 +1,4 @@
-"""Deadlines and cancellation: grpc-timeout, RST_STREAM, the server's end."""
+"""Deadlines and cancellation: grpc-timeout, RST_STREAM and server shutdown."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ MALFORMED = (
 
 
 @pytest.mark.parametrize("text", MALFORMED)
-def test_what_is_no_timeout_is_refused(text: bytes) -> None:
+def test_a_malformed_timeout_is_rejected(text: bytes) -> None:
     with pytest.raises(Refused, match="malformed grpc-timeout"):
         timeout.seconds(text)
 
@@ -91,7 +91,7 @@ def test_a_deadline_that_passes_cancels_the_handler_at_that_time(
 
 
 @pytest.mark.parametrize("body", [b"", QUESTION, QUESTION[:3]])
-def test_a_deadline_passes_before_the_handler_when_the_request_does_not_end(body: bytes) -> None:
+def test_a_deadline_can_expire_while_the_request_is_incomplete(body: bytes) -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await peer.call(WAITS, body, within(b"1S"), end=False)
@@ -105,7 +105,7 @@ def test_a_deadline_passes_before_the_handler_when_the_request_does_not_end(body
     assert echo.calls == []
 
 
-def test_a_handler_that_answers_in_time_is_not_disturbed_later() -> None:
+def test_the_deadline_has_no_effect_after_the_response() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Unary", QUESTION, within(b"1S"))
@@ -149,7 +149,7 @@ def test_a_deadline_ends_a_stream_after_what_it_has_sent() -> None:
     assert echo.cancelled == 1
 
 
-def test_a_handler_that_will_not_be_cancelled_can_not_answer_twice() -> None:
+def test_a_handler_that_ignores_cancellation_cannot_respond_twice() -> None:
     async def stubborn(request: bytes, _call: Call) -> bytes:
         try:
             await asyncio.sleep(10)
@@ -208,7 +208,7 @@ def test_a_connection_that_is_lost_cancels_all_its_handlers_and_no_others() -> N
     serving(scene, *echo.methods)
 
 
-def test_a_client_that_resets_before_its_handler_started_has_none() -> None:
+def test_a_call_that_is_reset_early_never_starts_its_handler() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         await peer.call(WAITS, QUESTION[:4], end=False)
@@ -220,7 +220,7 @@ def test_a_client_that_resets_before_its_handler_started_has_none() -> None:
     assert (echo.calls, site.handled) == ([], [(WAITS, Code.CANCELLED)])
 
 
-def test_a_server_that_stops_tells_its_clients() -> None:
+def test_shutdown_sends_a_status_to_running_calls() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answers = [await peer.call(WAITS, QUESTION)]
@@ -235,7 +235,7 @@ def test_a_server_that_stops_tells_its_clients() -> None:
     assert echo.cancelled == 2
 
 
-def test_a_server_that_stops_waits_for_what_ends_in_time() -> None:
+def test_shutdown_waits_for_calls_that_end_within_the_grace_period() -> None:
     async def scene(site: Site) -> None:
         peer: Peer = await site.connect()
         answer = await peer.call(WAITS, QUESTION)
@@ -253,7 +253,7 @@ def test_a_server_that_stops_waits_for_what_ends_in_time() -> None:
     serving(scene, *echo.methods)
 
 
-def test_a_handler_can_not_send_to_a_call_that_has_ended() -> None:
+def test_a_handler_cannot_send_after_its_call_has_ended() -> None:
     async def talks_on(_request: bytes, send: Any, _call: Call) -> None:
         try:
             await asyncio.sleep(10)

@@ -1,4 +1,4 @@
-"""Who waits for whom: windows, turns among streams, and what may be held of requests."""
+"""Backpressure in gRPC: flow control, fairness between streams, and the request memory budget."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FULL = (Code.RESOURCE_EXHAUSTED, TOO_MUCH)
 
 
 class Talker:
-    """A stream of ``count`` messages of ``size`` bytes; knows how many its client took."""
+    """A method that streams ``count`` messages of ``size`` bytes, and counts those it has sent."""
 
     def __init__(self, count: int, size: int) -> None:
         self.count, self.size, self.sent, self.cancelled = count, size, 0, False
@@ -71,7 +71,7 @@ def test_a_client_that_opens_no_window_makes_the_handler_wait(size: int) -> None
     serving(scene, talker.method, **options)
 
 
-def test_others_go_on_while_one_stream_waits() -> None:
+def test_other_streams_continue_while_one_is_blocked() -> None:
     talker, echo = Talker(1_000, 1_000), Echo()
 
     async def scene(site: Site) -> None:
@@ -118,7 +118,7 @@ def test_a_transport_that_is_full_makes_the_handler_wait() -> None:
 
 
 class Large:
-    """A unary method with an answer of ``size`` bytes."""
+    """A unary method with a response of ``size`` bytes."""
 
     def __init__(self, size: int) -> None:
         self.size = size
@@ -128,7 +128,7 @@ class Large:
         return bytes(self.size)
 
 
-def test_a_large_answer_does_not_hold_up_small_ones() -> None:
+def test_a_large_response_does_not_delay_small_ones() -> None:
     large, echo = Large(100_000_000), Echo()
 
     async def scene(site: Site) -> None:
@@ -154,7 +154,7 @@ def test_a_large_answer_does_not_hold_up_small_ones() -> None:
 
 
 class Brook:
-    """A unary method whose answer is made piece by piece; ``said_bytes`` is what it announces."""
+    """A unary method that returns a ``LazyMessage``, whose announced size may be wrong."""
 
     def __init__(self, count: int, size: int, said_bytes: int | None = None) -> None:
         self.count, self.size, self.made, self.closed = count, size, 0, False
@@ -178,7 +178,9 @@ class Brook:
 
 
 @pytest.mark.parametrize("fields", [(), ((b"grpc-encoding", b"gzip"),)])
-def test_an_answer_is_made_as_its_client_takes_it(fields: tuple[tuple[bytes, bytes], ...]) -> None:
+def test_a_lazy_message_is_produced_as_the_client_reads_it(
+    fields: tuple[tuple[bytes, bytes], ...],
+) -> None:
     brook = Brook(1_000, 1_000)
 
     async def scene(site: Site) -> None:
@@ -199,7 +201,7 @@ def test_an_answer_is_made_as_its_client_takes_it(fields: tuple[tuple[bytes, byt
     serving(scene, brook.method, limits=ROOMY)
 
 
-def test_an_answer_that_can_not_be_made_to_its_end_is_an_error() -> None:
+def test_a_lazy_message_that_ends_early_is_an_error() -> None:
     brook, short, long = Brook(10, 100), Brook(10, 100, 1_001), Brook(1, 1, MOST_SENT_BYTES + 1)
     brook.fails_after = 5
 
@@ -224,7 +226,7 @@ def test_an_answer_that_can_not_be_made_to_its_end_is_an_error() -> None:
     serving(scene, brook.method)
 
 
-def test_an_answer_that_nobody_wants_any_more_is_made_no_further() -> None:
+def test_a_cancelled_lazy_message_is_not_produced_further() -> None:
     brook = Brook(1_000, 1_000)
 
     async def scene(site: Site) -> None:
@@ -238,8 +240,8 @@ def test_an_answer_that_nobody_wants_any_more_is_made_no_further() -> None:
     serving(scene, brook.method)
 
 
-def test_a_piece_that_comes_after_its_client_has_gone_is_not_sent() -> None:
-    """A handler is cancelled in a turn of its own, and may come to its next piece before."""
+def test_a_part_produced_after_the_client_has_gone_is_not_sent() -> None:
+    """Cancellation is paced, so the handler may produce its next part before it is cancelled."""
     gone = asyncio.Event()
     made = []
 
@@ -264,8 +266,8 @@ def test_a_piece_that_comes_after_its_client_has_gone_is_not_sent() -> None:
     serving(scene, Method("/t.T/Late", Kind.UNARY, bytes, answer))
 
 
-def test_an_answer_in_pieces_is_no_longer_than_a_message_may_be() -> None:
-    piece = bytes(1 << 20)  # held once
+def test_a_chunked_response_is_limited_to_the_maximum_message_size() -> None:
+    piece = bytes(1 << 20)  # one object, repeated
 
     async def answer(_request: bytes, _call: Call) -> InPieces:
         return InPieces([piece] * (1 << 11))
@@ -292,7 +294,7 @@ def test_streams_take_turns_frame_by_frame() -> None:
         order = [one.stream_id for one in peer.frames if one.kind == h2.DATA]
         assert len(order) >= 39
         begin = order.index(5) + 1  # all three have a window from here on
-        end = len(order) - order[::-1].index(1)  # stream 1 is whole
+        end = len(order) - order[::-1].index(1)  # stream 1 is complete
         rounds = [sorted(order[at : at + 3]) for at in range(begin, end - 2, 3)]
         assert len(rounds) >= 7
         assert all(one == [1, 3, 5] for one in rounds), "".join(map(str, order))
@@ -301,7 +303,7 @@ def test_streams_take_turns_frame_by_frame() -> None:
     serving(scene, large.method)
 
 
-def test_a_request_stream_that_nobody_reads_shuts_its_window() -> None:
+def test_an_unread_request_stream_closes_its_window() -> None:
     go, taken = asyncio.Event(), []
 
     async def reads_late(requests: Any, _send: Any, _call: Call) -> None:
@@ -335,7 +337,7 @@ def test_a_request_stream_that_nobody_reads_shuts_its_window() -> None:
     )
 
 
-def test_a_request_stream_that_is_read_never_shuts_its_window() -> None:
+def test_a_request_stream_that_is_read_keeps_its_window_open() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Bidi", end=False)
@@ -349,7 +351,7 @@ def test_a_request_stream_that_is_read_never_shuts_its_window() -> None:
     serving(scene, *Echo().methods)
 
 
-def test_a_conversation_has_an_answer_for_each_message_as_it_comes() -> None:
+def test_a_bidi_call_responds_to_each_message_as_it_arrives() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Bidi", end=False)
@@ -381,7 +383,7 @@ def test_messages_sent_at_once_arrive_one_by_one(fields: tuple[tuple[bytes, byte
     serving(scene, Method("/t.T/Several", Kind.SERVER_STREAM, bytes, several))
 
 
-def test_a_handler_that_ends_early_tells_its_client_to_stop() -> None:
+def test_a_handler_that_ends_early_resets_the_request_stream() -> None:
     async def first_only(requests: Any, send: Any, _call: Call) -> None:
         async for request in requests:
             await send(request)
@@ -411,12 +413,12 @@ def never_reads() -> Method:
 @pytest.mark.parametrize(
     ("path", "body"),
     [
-        ("/t.T/Unary", h2.message(bytes(1_000))[:-1]),  # not whole
-        ("/t.T/Unary", h2.message(bytes(1_000))),  # whole, but the stream is not ended
-        ("/t.T/Sleeps", h2.message(bytes(1_000))),  # whole, but not taken
+        ("/t.T/Unary", h2.message(bytes(1_000))[:-1]),  # incomplete
+        ("/t.T/Unary", h2.message(bytes(1_000))),  # complete, but the stream has not ended
+        ("/t.T/Sleeps", h2.message(bytes(1_000))),  # complete, but the handler has not read it
     ],
 )
-def test_what_is_held_of_requests_is_bounded_over_all_connections(path: str, body: bytes) -> None:
+def test_buffered_requests_are_limited_across_all_connections(path: str, body: bytes) -> None:
     async def scene(site: Site) -> None:
         most = LIMITS.partial_bytes // (1_000 + 5 + MESSAGE_BYTES)
         peers = [await site.connect() for _ in range(most + 3)]
@@ -439,7 +441,7 @@ def test_what_is_held_of_requests_is_bounded_over_all_connections(path: str, bod
     serving(scene, *Echo().methods, never_reads())
 
 
-def test_messages_that_grow_when_decompressed_are_held_by_their_size() -> None:
+def test_compressed_messages_are_charged_at_their_decompressed_size() -> None:
     squeezed = gzip.compress(bytes(1_000))
     bomb = (b"\x01" + h2.u32(len(squeezed)) + squeezed) * 20
 
@@ -451,7 +453,7 @@ def test_messages_that_grow_when_decompressed_are_held_by_their_size() -> None:
     serving(scene, never_reads())
 
 
-def test_tiny_messages_are_held_by_what_they_take() -> None:
+def test_tiny_messages_are_charged_for_their_overhead() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Sleeps", h2.message(b"") * 1_000, end=False)

@@ -1,4 +1,4 @@
-"""Messages of gRPC: framing, compression, sizes, and how many a call may have."""
+"""gRPC messages: framing, compression, size limits, and the number of messages per call."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ PREFIX_BYTES = 5
 
 
 def packed(payload: bytes) -> bytes:
-    """A compressed message in its envelope."""
+    """Return ``payload`` compressed and with its length prefix."""
     squeezed = gzip.compress(payload)
     return b"\x01" + h2.u32(len(squeezed)) + squeezed
 
 
 def asked(path: str, body: bytes, *fields: tuple[bytes, bytes], end: bool = True) -> Answer:
-    """Make one call of the echo; return its answer."""
+    """Make one call to an echo method, and return its response."""
     answers: list[Answer] = []
 
     async def scene(site: Site) -> None:
@@ -51,7 +51,7 @@ def test_a_message_comes_back(kind: str, payload: bytes) -> None:
 
 
 @pytest.mark.parametrize("size", range(1, 14))
-def test_a_message_may_be_cut_anywhere(size: int) -> None:
+def test_a_message_may_be_split_anywhere(size: int) -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await peer.call(UNARY, end=False)
@@ -66,7 +66,7 @@ def test_a_message_may_be_cut_anywhere(size: int) -> None:
 
 
 @pytest.mark.parametrize("kind", [UNARY, STREAM, BIDI])
-def test_compressed_requests_are_answered_compressed(kind: str) -> None:
+def test_a_compressed_request_gets_a_compressed_response(kind: str) -> None:
     answer = asked(kind, packed(b"q" * 500), GZIP)
     assert answer.head["grpc-encoding"] == "gzip"
     for flag, message in answer.messages:
@@ -76,14 +76,14 @@ def test_compressed_requests_are_answered_compressed(kind: str) -> None:
     assert len(answer.messages) in (1, 3)
 
 
-def test_a_plain_message_is_taken_although_the_call_is_compressed() -> None:
+def test_an_uncompressed_message_is_accepted_in_a_compressed_call() -> None:
     answer = asked(UNARY, h2.message(b"plain"), GZIP)
     assert gzip.decompress(answer.messages[0][1]) == b"plain"
 
 
 @pytest.mark.parametrize("kind", [UNARY, STREAM, BIDI])
 @pytest.mark.parametrize("encoding", ["snappy", "deflate", "GZIP"])
-def test_an_unknown_encoding_is_told_which_are_known(kind: str, encoding: str) -> None:
+def test_an_unknown_encoding_gets_the_list_of_supported_ones(kind: str, encoding: str) -> None:
     answer = asked(kind, h2.message(b"x"), (b"grpc-encoding", encoding.encode()))
     code, text = answer.status
     assert code == Code.UNIMPLEMENTED
@@ -107,7 +107,7 @@ def test_other_flags_are_refused(flag: int) -> None:
 
 
 @pytest.mark.parametrize("damage", ["cut", "garbage", "empty"])
-def test_what_can_not_be_decompressed_is_refused(damage: str) -> None:
+def test_invalid_compressed_data_is_rejected(damage: str) -> None:
     squeezed = gzip.compress(b"question" * 10)
     broken = {"cut": squeezed[:-1], "garbage": b"\xff" * 30, "empty": b""}[damage]
     answer = asked(UNARY, b"\x01" + h2.u32(len(broken)) + broken, GZIP)
@@ -116,7 +116,7 @@ def test_what_can_not_be_decompressed_is_refused(damage: str) -> None:
 
 
 @pytest.mark.parametrize("kind", [UNARY, STREAM, BIDI])
-def test_the_largest_message_is_taken_and_one_byte_more_is_not(kind: str) -> None:
+def test_the_largest_message_is_accepted_and_one_byte_more_is_not(kind: str) -> None:
     assert asked(kind, h2.message(bytes(MOST))).status == (Code.OK, "")
     text = f"grpc: received message larger than max ({MOST + 1} vs. {MOST})"
     assert asked(kind, h2.message(bytes(MOST + 1))).status == (Code.RESOURCE_EXHAUSTED, text)
@@ -135,7 +135,7 @@ def test_the_limit_holds_after_decompression() -> None:
     assert answer.status == (Code.RESOURCE_EXHAUSTED, text)
 
 
-def test_a_bomb_takes_no_more_memory_than_a_message_may() -> None:
+def test_a_compression_bomb_uses_no_more_memory_than_the_message_limit() -> None:
     bomb = zlib.compressobj(9, zlib.DEFLATED, 31)
     squeezed = b"".join(bomb.compress(bytes(1 << 20)) for _ in range(64)) + bomb.flush()
     assembler = Assembler(1 << 20, gzip=True)
@@ -148,7 +148,7 @@ def test_a_bomb_takes_no_more_memory_than_a_message_may() -> None:
         tracemalloc.stop()
 
 
-def test_an_incomplete_message_in_tiny_pieces_takes_little_more_than_its_bytes() -> None:
+def test_an_incomplete_message_in_tiny_frames_has_little_memory_overhead() -> None:
     assembler = Assembler(1 << 20, gzip=False)
     assembler.feed(h2.message(b"", declared=1 << 20))
     piece = 0
@@ -164,7 +164,7 @@ def test_an_incomplete_message_in_tiny_pieces_takes_little_more_than_its_bytes()
 
 @pytest.mark.parametrize("kind", [UNARY, STREAM])
 @pytest.mark.parametrize("at_once", [True, False])
-def test_a_second_request_is_refused_where_one_is_asked_for(kind: str, at_once: bool) -> None:
+def test_a_second_message_in_a_single_request_call_is_rejected(kind: str, at_once: bool) -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         message = h2.message(b"x")
@@ -184,18 +184,18 @@ def test_a_second_request_is_refused_where_one_is_asked_for(kind: str, at_once: 
 
 @pytest.mark.parametrize("kind", [UNARY, STREAM])
 @pytest.mark.parametrize("body", [b"", b"\0", h2.message(b"whole")[:-1]])
-def test_a_request_without_a_whole_message_is_refused(kind: str, body: bytes) -> None:
+def test_a_request_without_a_complete_message_is_rejected(kind: str, body: bytes) -> None:
     answer = asked(kind, body)
     assert answer.status == (Code.INTERNAL, "grpc: the request ended without a message")
 
 
 @pytest.mark.parametrize("rest", [b"\0", h2.message(b"cut")[:-1]])
-def test_a_whole_request_and_a_bit_more_is_refused(rest: bytes) -> None:
+def test_a_request_with_trailing_bytes_is_rejected(rest: bytes) -> None:
     answer = asked(UNARY, h2.message(b"whole") + rest)
     assert answer.status[0] == Code.INTERNAL
 
 
-def test_a_stream_of_requests_may_be_empty_and_may_not_be_cut() -> None:
+def test_a_request_stream_may_be_empty_but_not_truncated() -> None:
     assert asked(BIDI, b"").status == (Code.OK, "")
     answer = asked(BIDI, h2.message(b"whole") + h2.message(b"cut")[:-1])
     assert answer.messages == [(0, b"whole")]
@@ -210,7 +210,7 @@ def test_a_stream_of_requests_may_be_empty_and_may_not_be_cut() -> None:
         (Kind.BIDI, "grpc: failed to unmarshal the received message"),
     ],
 )
-def test_requests_that_mean_nothing_are_refused_with_the_reason(kind: Kind, words: str) -> None:
+def test_undecodable_requests_are_rejected_with_the_reason(kind: Kind, words: str) -> None:
     def decode(_data: bytes) -> Any:
         raise ValueError("no such thing")
 
@@ -232,7 +232,7 @@ def test_requests_that_mean_nothing_are_refused_with_the_reason(kind: Kind, word
 
 
 @pytest.mark.parametrize("kind", [Kind.UNARY, Kind.SERVER_STREAM])
-def test_a_handler_that_answers_with_no_message_ends_as_an_error(kind: Kind) -> None:
+def test_a_handler_that_returns_a_non_message_fails_the_call(kind: Kind) -> None:
     async def unary(_request: bytes, _call: Call) -> Any:
         return None
 

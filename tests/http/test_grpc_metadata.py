@@ -1,4 +1,4 @@
-"""What a call says of itself in fields, and how its status travels back."""
+"""The metadata of gRPC requests, and the encoding of statuses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ QUESTION = h2.message(b"?")
 
 
 def called(*fields: tuple[bytes, bytes], path: str = UNARY) -> tuple[Echo, Answer]:
-    """Make one call with these fields."""
+    """Make one call with these headers."""
     echo, answers = Echo(), []
 
     async def scene(site: Site) -> None:
@@ -31,7 +31,7 @@ def called(*fields: tuple[bytes, bytes], path: str = UNARY) -> tuple[Echo, Answe
     return echo, answers[0]
 
 
-def test_a_handler_gets_the_metadata_and_not_the_fields_of_the_protocol() -> None:
+def test_a_handler_gets_the_metadata_without_the_protocol_headers() -> None:
     echo, _ = called(
         (b"token", b"abc"),
         (b"grpc-timeout", b"9S"),
@@ -43,7 +43,7 @@ def test_a_handler_gets_the_metadata_and_not_the_fields_of_the_protocol() -> Non
     assert echo.calls[0].remaining_s == 9.0
 
 
-def test_of_a_repeated_key_the_first_value_counts() -> None:
+def test_the_first_value_of_a_repeated_key_is_used() -> None:
     echo, _ = called((b"token", b"first"), (b"token", b"second"))
     assert echo.calls[0].metadata == {"token": "first"}
 
@@ -53,7 +53,7 @@ def test_calls_without_metadata_and_deadline_have_none() -> None:
     assert echo.calls == [Call({}, None, None, client="198.51.100.1", takes_flowing=True)]
 
 
-def test_equal_fields_are_read_once_and_other_fields_anew() -> None:
+def test_equal_headers_are_parsed_only_once() -> None:
     echo = Echo()
 
     async def scene(site: Site) -> None:
@@ -76,7 +76,7 @@ def test_binary_values_are_decoded_padded_or_not(octets: bytes, padded: bool) ->
 
 
 @pytest.mark.parametrize("joined", [b"AAE=,AgM=", b"AAE,AgM", b"AAE=,", b"AAE=,!"])
-def test_of_joined_binary_values_the_first_counts(joined: bytes) -> None:
+def test_the_first_of_joined_binary_values_is_used(joined: bytes) -> None:
     echo, _ = called((b"x-bin", joined))
     assert echo.calls[0].metadata == {"x-bin": b"\0\1"}
 
@@ -107,7 +107,7 @@ def test_a_text_value_that_is_not_utf_8_stays_as_it_is(value: str | bytes) -> No
         ("/t.T/Unary/", "unknown service t.T/Unary"),
     ],
 )
-def test_methods_that_are_not_there_are_unimplemented(path: str, text: str) -> None:
+def test_unknown_methods_are_unimplemented(path: str, text: str) -> None:
     echo, answer = called(path=path)
     assert answer.status == (Code.UNIMPLEMENTED, text)
     assert answer.trailers_only
@@ -125,7 +125,7 @@ def test_methods_that_are_not_there_are_unimplemented(path: str, text: str) -> N
         (b"application/json", False),
     ],
 )
-def test_the_content_type_says_whether_a_request_is_a_call(
+def test_the_content_type_decides_whether_a_request_is_grpc(
     content_type: bytes, is_grpc: bool
 ) -> None:
     async def page(_request: Any, response: Any) -> None:
@@ -155,22 +155,22 @@ TEXTS = (
 
 
 @pytest.mark.parametrize("text", TEXTS)
-def test_a_message_of_any_characters_arrives(text: str) -> None:
+def test_a_status_message_may_have_any_characters(text: str) -> None:
     travelling = percent_encoded(text)
     assert all(0x20 <= octet <= 0x7E for octet in travelling)
     assert unquote(travelling.decode("ascii")) == text
 
 
-def test_characters_are_escaped_as_utf_8_and_no_others() -> None:
+def test_status_messages_are_percent_encoded_as_utf_8() -> None:
     assert percent_encoded("a%é~") == b"a%25%C3%A9~"
 
 
-def test_half_a_surrogate_in_a_message_breaks_nothing() -> None:
+def test_a_lone_surrogate_in_a_status_message_is_harmless() -> None:
     assert percent_encoded("\udc80") == b"?"
 
 
 @pytest.mark.parametrize("code", [code for code in Code if code is not Code.OK])
-def test_a_handlers_refusal_is_the_status(code: Code) -> None:
+def test_a_handlers_grpc_error_becomes_the_status(code: Code) -> None:
     async def refuses(_request: bytes, _call: Call) -> bytes:
         raise Refused(code, "because of ü")
 
@@ -186,7 +186,7 @@ def test_a_handlers_refusal_is_the_status(code: Code) -> None:
 
 
 @pytest.mark.parametrize("sent", [0, 2])
-def test_a_handler_that_fails_has_its_error_told_and_reported(sent: int) -> None:
+def test_a_handlers_exception_is_sent_and_reported(sent: int) -> None:
     async def fails(_request: bytes, send: Any, _call: Call) -> None:
         for _ in range(sent):
             await send(b"one")
@@ -218,7 +218,7 @@ def test_a_stream_without_messages_has_a_head_and_trailers() -> None:
     serving(scene, Method("/t.T/Silent", Kind.SERVER_STREAM, bytes, silent))
 
 
-def test_the_name_in_a_certificate_is_told_to_handlers() -> None:
+def test_handlers_get_the_common_name_of_the_client_certificate() -> None:
     echo = Echo()
     certificate = {"subject": ((("organizationName", "o"),), (("commonName", "root"),))}
 

@@ -1,4 +1,4 @@
-"""Calls that come in one piece, and are answered without a stream of their own."""
+"""The gRPC fast path: calls that arrive in one read are served without a stream."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PATH = "/t.T/Echo"
 
 
 class Echo:
-    """A method that answers with its request, at once unless that says otherwise."""
+    """An echo method with a fast path. The request selects how the fast path behaves."""
 
     def __init__(self) -> None:
         self.at_once: list[bytes] = []
@@ -43,7 +43,7 @@ async def ask(peer: Peer, request: bytes, *more: tuple[bytes, bytes]) -> tuple[i
     return answer.status[0], [message for _, message in answer.messages]
 
 
-def test_a_call_like_the_one_before_is_answered_at_once() -> None:
+def test_a_repeated_call_takes_the_fast_path() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         for request in (b"first", b"second", b"busy", b"third"):
@@ -65,7 +65,7 @@ def test_a_call_like_the_one_before_is_answered_at_once() -> None:
     assert codes == [*[Code.OK] * 4, Code.INVALID_ARGUMENT, Code.OK, *fails, Code.OK]
 
 
-def test_an_answer_to_come_has_a_stream_that_its_client_may_reset() -> None:
+def test_an_awaitable_result_gets_a_stream_that_the_client_may_reset() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         assert await ask(peer, b"first") == (Code.OK, [b"first"])
@@ -84,7 +84,7 @@ def test_an_answer_to_come_has_a_stream_that_its_client_may_reset() -> None:
     assert sorted(code for _, code in site.handled) == [*[Code.OK] * 3, Code.CANCELLED]
 
 
-def test_windows_are_heeded_and_opened_however_many_calls_are_answered_at_once() -> None:
+def test_the_fast_path_obeys_and_replenishes_flow_control_windows() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect(h2.settings())
         request = b"x" * 900
@@ -103,7 +103,7 @@ def test_windows_are_heeded_and_opened_however_many_calls_are_answered_at_once()
     assert len(echo.at_once) > 60
 
 
-def test_answers_to_come_count_as_streams() -> None:
+def test_pending_fast_path_calls_count_against_the_stream_limit() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         assert await ask(peer, b"first") == (Code.OK, [b"first"])

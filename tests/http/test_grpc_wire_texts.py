@@ -1,4 +1,4 @@
-"""Status texts as fields, compressed messages that are more than one, and other methods."""
+"""Wire-format edge cases of gRPC: status messages, concatenated gzip data and HTTP methods."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dqlite_py.http.h2.request_head import HeadReader, RequestHead
 @pytest.mark.parametrize(
     "text", ["", "plain text", " before", "behind ", " ", "100 %", "größer ", "a\tb\n", "\x7f"]
 )
-def test_a_status_text_is_a_field_value_that_decodes_to_itself(text: str) -> None:
+def test_a_status_message_is_a_valid_header_value_and_round_trips(text: str) -> None:
     value = percent_encoded(text)
     assert value == value.strip()
     assert all(0x20 <= octet <= 0x7E for octet in value)
@@ -24,7 +24,7 @@ def test_a_status_text_is_a_field_value_that_decodes_to_itself(text: str) -> Non
 
 
 @pytest.mark.parametrize("more", [gzip.compress(b"more", mtime=0), b"garbage", b"\x00"])
-def test_a_compressed_message_with_something_behind_it_is_refused(more: bytes) -> None:
+def test_a_compressed_message_with_trailing_data_is_rejected(more: bytes) -> None:
     packed = gzip.compress(b"message", mtime=0)
     whole = PREFIX.pack(1, len(packed)) + packed
     assert Assembler(1000, gzip=True).feed(whole) == [b"message"]
@@ -34,7 +34,7 @@ def test_a_compressed_message_with_something_behind_it_is_refused(more: bytes) -
 
 
 @pytest.mark.parametrize("verb", [b"GET", b"PUT", b"post", b"\xff"])
-def test_a_call_is_made_by_post_only(verb: bytes) -> None:
+def test_a_call_must_use_post(verb: bytes) -> None:
     async def handler(_request: bytes, _call: Call) -> bytes:
         return b""
 

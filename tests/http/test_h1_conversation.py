@@ -12,14 +12,14 @@ from tests.kit.fake_transport import settle
 
 
 async def echo(request: WebRequest, response: WebResponse) -> None:
-    """Send back each piece of the body as it comes."""
+    """Echo each chunk of the body as it arrives."""
     await response.start(200, [])
     async for chunk in request.chunks:
         await response.write(chunk)
 
 
 async def measure(request: WebRequest, response: WebResponse) -> None:
-    """Read the whole body, then say how long it was."""
+    """Read the complete body, and respond with its length."""
     size = str(len(await request.read(100_000))).encode()
     await response.start(200, [], body_bytes=len(size))
     await response.write(size)
@@ -37,7 +37,7 @@ def test_a_connection_carries_one_request_after_another() -> None:
     assert serving(scenario).statuses == [200, 200]
 
 
-def test_requests_sent_ahead_are_served_one_at_a_time_in_order() -> None:
+def test_pipelined_requests_are_served_one_at_a_time_in_order() -> None:
     release = asyncio.Event()
 
     async def slow(request: WebRequest, response: WebResponse) -> None:
@@ -55,7 +55,7 @@ def test_requests_sent_ahead_are_served_one_at_a_time_in_order() -> None:
     serving(scenario, slow)
 
 
-def test_an_answer_to_head_has_headers_only() -> None:
+def test_a_response_to_head_has_only_headers() -> None:
     async def scenario(site: Site) -> None:
         await site.send(get("/abc", method="HEAD") + get("/d"))
         head, after = site.answers("HEAD", "GET")
@@ -64,7 +64,7 @@ def test_an_answer_to_head_has_headers_only() -> None:
     serving(scenario)
 
 
-def test_a_body_is_passed_on_as_it_arrives_and_so_is_the_answer() -> None:
+def test_request_and_response_bodies_are_streamed() -> None:
     async def scenario(site: Site) -> None:
         head = get("/", "transfer-encoding: chunked", method="POST")
         await site.send(head, b"3\r\nabc\r\n")
@@ -80,7 +80,7 @@ def test_a_body_is_passed_on_as_it_arrives_and_so_is_the_answer() -> None:
     serving(scenario, echo)
 
 
-def test_http_1_0_gets_its_answer_and_the_end() -> None:
+def test_http_1_0_is_closed_after_its_response() -> None:
     async def scenario(site: Site) -> None:
         await site.send(b"GET /old HTTP/1.0\r\n\r\n")
         [reply] = site.answers()
@@ -90,7 +90,7 @@ def test_http_1_0_gets_its_answer_and_the_end() -> None:
     serving(scenario)
 
 
-def test_a_streamed_answer_to_http_1_0_ends_with_the_connection() -> None:
+def test_a_streamed_response_to_http_1_0_ends_with_the_connection() -> None:
     async def scenario(site: Site) -> None:
         await site.send(b"POST / HTTP/1.0\r\ncontent-length: 3\r\n\r\nabc")
         assert bytes(site.transport.sent).endswith(b"\r\n\r\nabc")
@@ -110,7 +110,7 @@ def test_connection_close_is_obeyed() -> None:
     serving(scenario)
 
 
-def test_under_tls_a_last_answer_closes_at_once() -> None:
+def test_with_tls_the_connection_closes_right_after_the_last_response() -> None:
     async def scenario(site: Site) -> None:
         await site.send(get("/a", "connection: close"))
         assert site.answers()[0].body == b"/a"
@@ -120,7 +120,7 @@ def test_under_tls_a_last_answer_closes_at_once() -> None:
     serving(scenario, secure=True)
 
 
-def test_the_target_and_the_headers_are_taken_apart() -> None:
+def test_the_target_and_the_headers_are_parsed() -> None:
     async def scenario(site: Site) -> None:
         await site.send(get("http://other/p%20q?a=1&b=2?", "X-Twice: 1", "x-twice: 2"))
         [request] = site.requests
@@ -144,7 +144,7 @@ def test_over_tls_the_name_in_the_certificate_is_known() -> None:
     serving(scenario, secure=True, extra={"peercert": certificate})
 
 
-def test_a_client_that_asks_first_is_told_to_go_on_when_its_body_is_wanted() -> None:
+def test_100_continue_is_sent_when_the_handler_reads_the_body() -> None:
     wanted = asyncio.Event()
 
     async def wait_then_measure(request: WebRequest, response: WebResponse) -> None:
@@ -163,7 +163,7 @@ def test_a_client_that_asks_first_is_told_to_go_on_when_its_body_is_wanted() -> 
     serving(scenario, wait_then_measure)
 
 
-def test_a_client_that_asks_first_and_is_refused_is_not_told_to_go_on() -> None:
+def test_100_continue_is_not_sent_for_a_rejected_request() -> None:
     async def scenario(site: Site) -> None:
         await site.send(get("/", "expect: 100-continue", "content-length: 3", method="POST"))
         [reply] = site.answers("POST")
@@ -174,7 +174,7 @@ def test_a_client_that_asks_first_and_is_refused_is_not_told_to_go_on() -> None:
 
 
 @pytest.mark.parametrize("size", [10, 900])
-def test_a_small_body_that_nobody_read_is_skipped(size: int) -> None:
+def test_a_small_unread_body_is_discarded(size: int) -> None:
     async def scenario(site: Site) -> None:
         post = get("/a", f"content-length: {size}", method="POST")
         await site.send(post, b"x" * (size - 5), b"x" * 5 + get("/b"))
@@ -183,7 +183,7 @@ def test_a_small_body_that_nobody_read_is_skipped(size: int) -> None:
     serving(scenario)
 
 
-def test_a_client_that_says_it_asks_no_more_still_gets_its_answer() -> None:
+def test_a_client_that_half_closes_still_gets_its_response() -> None:
     async def slow(request: WebRequest, response: WebResponse) -> None:
         await asyncio.sleep(2.0)
         await hello(request, response)
@@ -198,7 +198,7 @@ def test_a_client_that_says_it_asks_no_more_still_gets_its_answer() -> None:
     serving(scenario, slow)
 
 
-def test_the_handler_is_cancelled_when_the_client_goes() -> None:
+def test_the_handler_is_cancelled_when_the_client_disconnects() -> None:
     events = []
 
     async def endless(request: WebRequest, response: WebResponse) -> None:
@@ -235,7 +235,7 @@ def test_draining_ends_an_idle_connection_at_once() -> None:
     serving(scenario)
 
 
-def test_draining_lets_the_request_under_way_finish_and_says_that_it_is_the_last() -> None:
+def test_draining_finishes_the_current_request_with_connection_close() -> None:
     release = asyncio.Event()
 
     async def slow(request: WebRequest, response: WebResponse) -> None:
@@ -265,7 +265,7 @@ def test_draining_before_the_first_request_serves_it_if_it_has_come() -> None:
     serving(scenario)
 
 
-def test_closing_cancels_the_handler_and_breaks_its_answer_off() -> None:
+def test_closing_cancels_the_handler_and_truncates_its_response() -> None:
     async def scenario(site: Site) -> None:
         post = get("/", "transfer-encoding: chunked", method="POST")
         await site.send(post + b"3\r\nabc\r\n")

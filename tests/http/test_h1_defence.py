@@ -1,4 +1,4 @@
-"""HTTP/1.1 against clients, and handlers, that do not behave."""
+"""HTTP/1.1 with misbehaving clients and handlers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ TOO_LONG = "a" * (LIMITS.header_bytes + 1)
         (f"GET /{TOO_LONG}".encode(), 431),
     ],
 )
-def test_what_is_no_acceptable_request_is_refused(request_bytes: bytes, status: int) -> None:
+def test_invalid_requests_are_rejected(request_bytes: bytes, status: int) -> None:
     async def scenario(site: Site) -> None:
         await site.send(request_bytes)
         [reply] = site.answers()
@@ -45,7 +45,7 @@ def test_what_is_no_acceptable_request_is_refused(request_bytes: bytes, status: 
     assert (site.requests, site.statuses, site.reports) == ([], [status], [])
 
 
-def test_nothing_follows_a_body_whose_end_is_told_in_two_ways() -> None:
+def test_content_length_with_chunked_encoding_closes_the_connection() -> None:
     async def scenario(site: Site) -> None:
         post = get("/", "content-length: 3", "transfer-encoding: chunked", method="POST")
         await site.send(post + b"1\r\na\r\n0\r\n\r\n" + get("/next"))
@@ -55,7 +55,7 @@ def test_nothing_follows_a_body_whose_end_is_told_in_two_ways() -> None:
     assert len(serving(scenario).requests) == 1
 
 
-def test_the_rest_of_a_refused_request_is_read_so_that_the_client_sees_why() -> None:
+def test_the_rest_of_a_rejected_request_is_read_so_the_client_sees_the_error() -> None:
     async def scenario(site: Site) -> None:
         await site.send(b"nonsense\r\n\r\n", b"more", b"and more")
         assert site.transport.reading
@@ -80,7 +80,7 @@ def test_under_tls_the_rest_is_read_before_closing() -> None:
     serving(scenario, secure=True)
 
 
-def test_under_tls_the_end_of_the_input_is_the_end() -> None:
+def test_with_tls_the_end_of_input_closes_the_connection() -> None:
     async def scenario(site: Site) -> None:
         await site.send(get("/", "transfer-encoding: chunked", method="POST"))
         site.transport.end()
@@ -115,7 +115,7 @@ def test_a_body_larger_than_the_handler_reads_is_413() -> None:
 
 
 @pytest.mark.parametrize("damage", [b"zz\r\nabc\r\n", b"3\r\nabcdef\r\n", b"f" * 2000])
-def test_a_malformed_body_is_400_if_the_answer_has_not_begun(damage: bytes) -> None:
+def test_a_malformed_body_is_400_before_the_response_starts(damage: bytes) -> None:
     async def scenario(site: Site) -> None:
         await site.send(POST_CHUNKED + damage)
         [reply] = site.answers("POST")
@@ -124,7 +124,7 @@ def test_a_malformed_body_is_400_if_the_answer_has_not_begun(damage: bytes) -> N
     assert serving(scenario, measure).reports == []
 
 
-def test_a_malformed_body_breaks_off_an_answer_that_has_begun() -> None:
+def test_a_malformed_body_truncates_a_started_response() -> None:
     async def scenario(site: Site) -> None:
         await site.send(POST_CHUNKED + b"3\r\nabc\r\n", b"zz\r\n")
         assert site.transport.aborted
@@ -133,7 +133,7 @@ def test_a_malformed_body_breaks_off_an_answer_that_has_begun() -> None:
     assert serving(scenario, echo).reports == []
 
 
-# --- time --------------------------------------------------------------------------------------
+# --- timeouts -------------------------------------------------------------------------------------
 def test_a_header_that_does_not_end_is_408() -> None:
     async def scenario(site: Site) -> None:
         for letter in b"GET / HTTP/1.1\r\nhost: x":
@@ -164,7 +164,7 @@ def test_a_body_that_does_not_come_is_408() -> None:
         await site.send(get("/", "content-length: 3000", method="POST"))
         for _ in range(30):
             await asyncio.sleep(1.0)
-            site.transport.receive(b"x" * 10)  # a tenth of the rate that is asked
+            site.transport.receive(b"x" * 10)  # a tenth of the minimum rate
             await settle()
         [reply] = site.answers("POST")
         assert (reply.status, reply.headers["connection"]) == (408, "close")
@@ -184,7 +184,7 @@ def test_a_body_may_take_long_if_it_comes_steadily() -> None:
     assert serving(scenario, measure).cuts == []
 
 
-def test_in_a_conversation_the_client_may_be_silent() -> None:
+def test_the_body_timeout_ends_when_the_response_starts() -> None:
     async def scenario(site: Site) -> None:
         await site.send(POST_CHUNKED)
         await asyncio.sleep(1000.0)
@@ -194,7 +194,7 @@ def test_in_a_conversation_the_client_may_be_silent() -> None:
     assert serving(scenario, echo).cuts == []
 
 
-def test_time_that_the_handler_takes_is_not_the_clients_fault() -> None:
+def test_the_handlers_time_does_not_count_toward_the_body_timeout() -> None:
     async def slow(request: WebRequest, response: WebResponse) -> None:
         await asyncio.sleep(100.0)
         await measure(request, response)
@@ -231,7 +231,7 @@ def test_a_handler_that_does_not_read_stops_the_client() -> None:
     serving(scenario, late)
 
 
-def test_requests_sent_ahead_without_end_stop_the_client() -> None:
+def test_endless_pipelining_gets_backpressure() -> None:
     never = asyncio.Event()
 
     async def stuck(_request: WebRequest, _response: WebResponse) -> None:
@@ -259,7 +259,7 @@ def test_a_client_that_reads_slowly_slows_its_handler_only() -> None:
         site.transport.stalled = True
         await site.send(get("/"))
         assert len(written) < 5
-        for _ in range(20):  # progress, if slow, is no reason to cut it off
+        for _ in range(20):  # slow progress does not cause a disconnect
             await asyncio.sleep(15.0)
             site.transport.take(400)
         site.transport.stalled = False
@@ -293,7 +293,7 @@ def test_a_client_that_reads_nothing_is_cut_off_and_its_handler_cancelled() -> N
     assert (site.cuts, site.reports) == (["slow reader"], [])
 
 
-def test_a_client_that_does_not_take_its_last_answer_is_cut_off() -> None:
+def test_a_client_that_does_not_read_its_last_response_is_disconnected() -> None:
     async def scenario(site: Site) -> None:
         site.transport.stalled = True
         await site.send(get("/", "connection: close"))
@@ -317,7 +317,7 @@ async def bad_header(_request: WebRequest, response: WebResponse) -> None:
 
 
 @pytest.mark.parametrize("broken", [fail, say_nothing, bad_header])
-def test_a_handler_that_fails_before_its_answer_is_500_and_reported(broken: object) -> None:
+def test_a_handler_that_fails_before_responding_gives_500_and_is_reported(broken: object) -> None:
     async def sometimes(request: WebRequest, response: WebResponse) -> None:
         await (broken if request.path == "/bad" else hello)(request, response)  # type: ignore[operator]
 
@@ -347,7 +347,7 @@ async def write_more(_request: WebRequest, response: WebResponse) -> None:
 
 
 @pytest.mark.parametrize("broken", [fail_late, write_less, write_more])
-def test_a_cut_answer_does_not_look_whole(broken: object) -> None:
+def test_a_truncated_response_does_not_look_complete(broken: object) -> None:
     async def scenario(site: Site) -> None:
         await site.send(get("/"))
         assert site.transport.aborted
@@ -357,7 +357,7 @@ def test_a_cut_answer_does_not_look_whole(broken: object) -> None:
     assert [path for path, _ in site.reports] == ["/"]
 
 
-# --- chance ------------------------------------------------------------------------------------
+# --- random input ---------------------------------------------------------------------------------
 CONVERSATION = (
     get("/a", "expect: 100-continue", "content-length: 7", method="POST")
     + b"abcdefg"
@@ -368,7 +368,7 @@ CONVERSATION = (
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_however_the_bytes_are_cut_the_answers_are_the_same(seed: int) -> None:
+def test_responses_do_not_depend_on_how_the_input_is_split(seed: int) -> None:
     random = Random(seed)
 
     async def scenario(site: Site) -> None:
@@ -386,7 +386,7 @@ def test_however_the_bytes_are_cut_the_answers_are_the_same(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_damaged_bytes_end_the_connection_in_good_order(seed: int) -> None:
+def test_damaged_input_closes_the_connection_cleanly(seed: int) -> None:
     random = Random(seed)
 
     async def scenario(site: Site) -> None:

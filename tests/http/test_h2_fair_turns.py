@@ -1,4 +1,4 @@
-"""A peer that sends much at once takes turns with the others; a header bomb takes none."""
+"""Fairness between HTTP/2 connections: time slices, header bombs and response backpressure."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Site:
 
     @staticmethod
     async def _answer(request: WebRequest, response: WebResponse) -> None:
-        """Send as many bytes as the path says."""
+        """Respond with the number of bytes given in the path."""
         await response.start(200, [])
         await response.write(bytes(int(request.path[1:])))
 
@@ -58,16 +58,16 @@ def acks(transport: FakeTransport) -> int:
 
 
 async def settled() -> None:
-    """Let the loop turn more often than any of these scenes needs."""
+    """Run more event loop iterations than any of these scenarios needs."""
     for _ in range(200):
         await asyncio.sleep(0)
 
 
-def test_others_are_answered_while_a_peer_has_much_to_say() -> None:
+def test_other_clients_are_served_while_one_sends_a_lot() -> None:
     async def scene() -> None:
         site = Site()
         greedy, modest = site.connect(), site.connect()
-        frame = h2.frame(0x99, 0, 0, bytes(4_000))  # few enough to be above suspicion
+        frame = h2.frame(0x99, 0, 0, bytes(4_000))  # few enough frames to avoid throttling
         greedy.receive(frame * (20 * TURN_BYTES // len(frame)))
         modest.receive(h2.ping(b"and me??"))
         await asyncio.sleep(0)
@@ -81,7 +81,7 @@ def test_others_are_answered_while_a_peer_has_much_to_say() -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 9, TURN_BYTES - 1, TURN_BYTES, TURN_BYTES + 1, 100_000])
-def test_nothing_is_lost_or_reordered_between_turns(cut: int) -> None:
+def test_no_input_is_lost_or_reordered_between_time_slices(cut: int) -> None:
     async def scene() -> None:
         site = Site()
         transport = site.connect()
@@ -97,7 +97,7 @@ def test_nothing_is_lost_or_reordered_between_turns(cut: int) -> None:
     asyncio.run(scene())
 
 
-def test_what_waits_for_its_turn_is_dropped_with_the_connection() -> None:
+def test_unprocessed_input_is_dropped_with_the_connection() -> None:
     async def scene() -> None:
         site = Site()
         transport = site.connect()
@@ -110,7 +110,7 @@ def test_what_waits_for_its_turn_is_dropped_with_the_connection() -> None:
     asyncio.run(scene())
 
 
-def test_reading_waits_for_a_peer_that_does_not_take_its_answers() -> None:
+def test_reading_pauses_for_a_peer_that_does_not_read_its_responses() -> None:
     async def scene() -> None:
         site = Site()
         transport = site.connect()
@@ -150,7 +150,7 @@ def test_a_header_list_a_little_too_large_resets_its_stream_only() -> None:
     assert talk.seen.requests == []
 
 
-def test_the_reader_that_holds_the_most_is_ended_when_all_hold_too_much() -> None:
+def test_the_largest_backlog_is_disconnected_when_the_total_is_too_large() -> None:
     async def scene() -> None:
         site = Site(ConnectionLimits(unsent_bytes=1_000_000))
         readers = [site.connect(), site.connect(), site.connect()]
@@ -171,7 +171,7 @@ def test_the_reader_that_holds_the_most_is_ended_when_all_hold_too_much() -> Non
     asyncio.run(scene())
 
 
-def test_an_answer_counts_whole_until_its_last_byte_is_taken() -> None:
+def test_a_response_counts_in_full_until_its_last_byte_is_sent() -> None:
     talk = Conversation()
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 999)), h2.headers(1, end_stream=True))
     talk.answer(1, bytes(1_000))
@@ -180,7 +180,7 @@ def test_an_answer_counts_whole_until_its_last_byte_is_taken() -> None:
     assert talk.connection.sender.held_bytes == 0
 
 
-def test_a_client_is_behind_while_it_leaves_more_than_its_share_untaken() -> None:
+def test_a_client_is_paused_while_its_backlog_exceeds_its_share() -> None:
     async def scene() -> None:
         site = Site(ConnectionLimits(untaken_bytes=1_000))
         connections, client, protocol = site.connections, Client(), site.connect().protocol
@@ -196,8 +196,8 @@ def test_a_client_is_behind_while_it_leaves_more_than_its_share_untaken() -> Non
     asyncio.run(scene())
 
 
-def test_an_answer_that_is_not_taken_keeps_nothing_back_while_there_is_room_for_all() -> None:
-    """Its connection may be a proxy's, whose other users take theirs."""
+def test_a_stalled_response_pauses_nothing_below_the_total_limit() -> None:
+    """The connection may belong to a proxy whose other users do read their responses."""
 
     async def scene() -> None:
         site = Site(ConnectionLimits(untaken_bytes=1_000))
@@ -215,8 +215,8 @@ def test_an_answer_that_is_not_taken_keeps_nothing_back_while_there_is_room_for_
 
 
 @pytest.mark.parametrize("ends", [False, True])
-def test_who_is_behind_goes_on_when_others_have_made_room(ends: bool) -> None:
-    """It may wait for the next answer before it takes the last one, and say nothing meanwhile."""
+def test_a_paused_client_resumes_when_others_free_memory(ends: bool) -> None:
+    """The client may wait for the next response before it reads the last, and send nothing."""
 
     async def scene() -> None:
         site = Site(ConnectionLimits(untaken_bytes=1_000))
@@ -237,7 +237,7 @@ def test_who_is_behind_goes_on_when_others_have_made_room(ends: bool) -> None:
     asyncio.run(scene())
 
 
-def test_what_a_client_has_given_up_counts_no_more_though_it_says_nothing_else() -> None:
+def test_cancelled_responses_leave_the_backlog_without_further_input() -> None:
     async def scene() -> None:
         site = Site()
         transport = site.connect()
@@ -251,7 +251,7 @@ def test_what_a_client_has_given_up_counts_no_more_though_it_says_nothing_else()
     asyncio.run(scene())
 
 
-def test_only_whole_answers_count_as_untaken() -> None:
+def test_only_unary_responses_count_as_backlog() -> None:
     talk = Conversation()
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)))
     talk.say(h2.headers(1, end_stream=True), h2.headers(3, end_stream=True))
@@ -265,7 +265,7 @@ def test_only_whole_answers_count_as_untaken() -> None:
     assert connection.sender.untaken_bytes == 0
 
 
-def test_what_a_reset_stream_held_is_free() -> None:
+def test_a_reset_stream_releases_its_queued_data() -> None:
     talk = Conversation()
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)), h2.headers(1, end_stream=True))
     talk.answer(1, bytes(1_000))
@@ -274,7 +274,7 @@ def test_what_a_reset_stream_held_is_free() -> None:
 
 
 def request(reader: FakeTransport, size: int) -> None:
-    """Ask for an answer of that size, and open no window for it."""
+    """Request a response of this size without opening a window for it."""
     fields = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/%d" % size)]
     stream_id = reader.protocol.connection.last_stream_id + 2 | 1
     reader.receive(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)))
@@ -282,7 +282,7 @@ def request(reader: FakeTransport, size: int) -> None:
 
 
 class Heard:
-    """A connection that is heard once, or meets a defect."""
+    """A ``Schedulable`` that runs one time slice, or raises."""
 
     def __init__(self, *, suspect: bool, fails: bool) -> None:
         self.suspect = suspect
@@ -297,7 +297,7 @@ class Heard:
 
 
 @pytest.mark.parametrize("suspect", [False, True])
-def test_a_defect_that_one_connection_meets_does_not_silence_the_others(suspect: bool) -> None:
+def test_an_exception_in_one_connection_does_not_stall_the_others(suspect: bool) -> None:
     async def main() -> None:
         told: list[Any] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))

@@ -1,4 +1,4 @@
-"""A few seconds of `tests.http.fuzz` with fixed seeds, and what it has found."""
+"""A short run of ``tests.http.fuzz`` with fixed seeds, and regression tests for its findings."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ FOUND = (
 
 @pytest.mark.parametrize("number", range(8))
 @pytest.mark.parametrize("kind", KINDS)
-def test_conversations_at_random_keep_every_invariant(kind: str, number: int) -> None:
+def test_random_conversations_keep_every_invariant(kind: str, number: int) -> None:
     assert converse(kind, 2026, number) > 0
 
 
 @pytest.mark.parametrize("found", FOUND)
-def test_conversations_that_failed_once_do_not_any_more(found: str) -> None:
+def test_previously_failing_conversations_pass(found: str) -> None:
     kind, seed, number = found.split(":")
     converse(kind, int(seed), int(number))
 
 
 def test_a_stream_that_we_reset_is_not_reset_again() -> None:
-    """frames:1:14: a second mistake on a stream was answered with a second RST_STREAM."""
+    """Found by frames:1:14: a second error on a stream caused a second RST_STREAM."""
     talk = Conversation()
     talk.say(h2.headers(1))
     talk.resets(1, h2.window_update(1, 0), code=h2.PROTOCOL_ERROR)
@@ -41,8 +41,8 @@ def test_a_stream_that_we_reset_is_not_reset_again() -> None:
     talk.alive()
 
 
-def test_the_number_in_a_goaway_does_not_grow() -> None:
-    """frames:1:20 and frames:1:29: leaving twice admitted the streams begun in between."""
+def test_the_last_stream_id_of_goaway_does_not_grow() -> None:
+    """Found by frames:1:20 and frames:1:29: a second GOAWAY admitted streams opened in between."""
     talk = Conversation()
     talk.say(h2.headers(1))
     talk.connection.announce_leaving()
@@ -61,7 +61,7 @@ def test_a_stream_that_never_began_is_not_reset(frame: bytes) -> None:
 
 
 def test_a_body_ends_although_no_window_is_left() -> None:
-    """The end waited for a window that a client with the whole body need not open."""
+    """END_STREAM used to wait for a window that a client with the complete body need not open."""
     talk = Conversation()
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 6)), h2.headers(1, end_stream=True))
     stream, encode = talk.stream(1), talk.connection.encoder.encode
@@ -78,7 +78,7 @@ def test_a_body_ends_although_no_window_is_left() -> None:
 
 
 def test_the_end_of_a_body_waits_for_a_negative_window() -> None:
-    """client:101:419: the PyPI library h2 ends the connection at an empty frame then."""
+    """Found by client:101:419: the h2 library disconnects at an empty frame in that state."""
     talk = Conversation()
     talk.say(h2.headers(1, end_stream=True))
     stream, encode = talk.stream(1), talk.connection.encoder.encode
@@ -91,7 +91,7 @@ def test_the_end_of_a_body_waits_for_a_negative_window() -> None:
 
 
 def test_no_window_is_opened_for_a_stream_that_is_gone() -> None:
-    """client:101:1259: what its owner took afterwards was given back to the peer."""
+    """Found by client:101:1259: data acknowledged after the reset caused a WINDOW_UPDATE."""
     talk = Conversation()
     talk.say(h2.headers(1), *[h2.data(1, bytes(h2.DEFAULT_FRAME))] * 10)
     stream = talk.stream(1)
@@ -100,13 +100,13 @@ def test_no_window_is_opened_for_a_stream_that_is_gone() -> None:
     assert talk.hear() == []
 
 
-def test_the_first_part_of_a_header_block_is_measured_as_well() -> None:
-    """octets:1002:18: only CONTINUATION was held against the limit."""
+def test_the_first_frame_of_a_header_block_counts_against_the_limit() -> None:
+    """Found by octets:1002:18: only CONTINUATION frames were checked against the limit."""
     talk = Conversation(H2Limits(header_block_bytes=1_000))
     talk.breaks(h2.headers(1, bytes(1_001), end_headers=False), code=h2.ENHANCE_YOUR_CALM)
 
 
-def test_many_windows_in_one_settings_frame_cost_one_step_a_stream() -> None:
+def test_many_window_sizes_in_one_settings_frame_visit_each_stream_once() -> None:
     talk = Conversation()
     talk.say(*(h2.headers(number, end_stream=True) for number in range(1, 1_000, 2)))
     steps = 0
@@ -127,7 +127,7 @@ def test_many_windows_in_one_settings_frame_cost_one_step_a_stream() -> None:
     assert {stream.send_window for stream in talk.connection.streams.values()} == {3}
 
 
-def test_resets_that_answer_our_own_are_no_attack() -> None:
+def test_resets_in_response_to_ours_are_not_an_attack() -> None:
     """A client whose streams all end early resets each of them, as grpc-go does."""
     talk = Conversation()
     count = talk.limits.resets.burst + 500
@@ -143,6 +143,6 @@ def test_resets_that_answer_our_own_are_no_attack() -> None:
 
 
 @pytest.mark.parametrize("frame", [h2.ping(ack=True), h2.settings(ack=True)])
-def test_acknowledgements_without_end_are_an_attack(frame: bytes) -> None:
+def test_a_flood_of_acknowledgements_is_an_attack(frame: bytes) -> None:
     talk = Conversation()
     talk.breaks(*[frame] * (H2Limits().idle_frames.burst + 1), code=h2.ENHANCE_YOUR_CALM)

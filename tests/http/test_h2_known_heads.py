@@ -1,4 +1,4 @@
-"""What a connection remembers of request heads is little, whatever its peer sends."""
+"""The memory for request heads and their caches is bounded, whatever the peer sends."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def heads(kind: str) -> list[Fields]:
 
 
 @pytest.mark.parametrize("kind", ["long values", "long paths", "long names", "many fields"])
-def test_what_is_remembered_of_heads_is_bounded(kind: str) -> None:
+def test_the_cache_of_heads_is_bounded(kind: str) -> None:
     reader = HeadReader()
     tracemalloc.start()
     try:
@@ -63,7 +63,7 @@ def test_large_heads_of_open_streams_are_bounded_and_small_ones_are_not() -> Non
     talk.alive()
 
 
-def test_large_heads_one_after_the_other_are_no_matter() -> None:
+def test_large_heads_in_sequence_are_not_limited() -> None:
     talk = Conversation(H2Limits(large_heads_bytes=15_000))
     for number in range(1, 1_000, 2):
         talk.say(large(number))
@@ -72,8 +72,8 @@ def test_large_heads_one_after_the_other_are_no_matter() -> None:
     assert len(talk.seen.requests) == 500
 
 
-def test_fields_that_a_block_repeats_by_index_count_whole() -> None:
-    """A block of 20 octets can name 60 kB of fields, of which a handler makes as many."""
+def test_headers_repeated_by_index_count_at_full_size() -> None:
+    """A 20-byte block can reference 60 kB of headers, which the handler then copies."""
     talk = Conversation(H2Limits(large_heads_bytes=100_000))
     entry = b"\x40" + h2.field(b"x-large", b"v" * 3_000)[1:]
     talk.say(h2.headers(1, h2.block(h2.REQUEST) + entry))
@@ -82,13 +82,13 @@ def test_fields_that_a_block_repeats_by_index_count_whole() -> None:
     assert [stream.id for stream in talk.seen.requests] == [1, 3, 5]
 
 
-def test_a_head_that_repeats_is_read_once() -> None:
+def test_a_repeated_head_is_parsed_once() -> None:
     reader = HeadReader()
     fields = (*PSEUDO, (b"grpc-timeout", b"1S"))
     assert reader.read(fields) is reader.read(tuple(fields[:]))
 
 
-def test_what_is_not_remembered_is_checked_every_time() -> None:
+def test_an_uncached_head_is_validated_every_time() -> None:
     reader = HeadReader()
     bad = (*PSEUDO, (b"x-bad", b"\n" + b"v" * 1_000))
     for _ in range(3):

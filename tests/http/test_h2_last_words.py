@@ -1,4 +1,4 @@
-"""What the server says last is heard, though the peer is still talking."""
+"""Lingering close: the peer receives the server's last frames even while it is still sending."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WRONG = h2.data(1, b"on no stream")
 
 
 async def broken(site: Site) -> Peer:
-    """Return a peer that has broken the rules and stays."""
+    """Return a peer that has violated the protocol and stays connected."""
     peer = await site.connect()
     peer.transport.stays = True
     await peer.send(WRONG)
@@ -30,7 +30,7 @@ async def broken(site: Site) -> Peer:
     return peer
 
 
-def test_a_peer_is_waited_for_after_the_last_word() -> None:
+def test_the_server_lingers_after_goaway() -> None:
     async def scene(site: Site) -> None:
         peer = await broken(site)
         assert peer.transport.ended
@@ -45,7 +45,7 @@ def test_a_peer_is_waited_for_after_the_last_word() -> None:
     serving(scene)
 
 
-def test_a_peer_that_is_gone_unnoticed_is_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_that_has_already_disconnected_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse() -> None:
         raise OSError(errno.ENOTCONN, "not connected")
 
@@ -58,7 +58,7 @@ def test_a_peer_that_is_gone_unnoticed_is_let_go(monkeypatch: pytest.MonkeyPatch
     serving(scene)
 
 
-def test_who_does_not_hang_up_is_waited_for_a_moment() -> None:
+def test_lingering_times_out() -> None:
     async def scene(site: Site) -> None:
         peer = await broken(site)
         await asyncio.sleep(LINGER_S - 0.1)
@@ -69,7 +69,7 @@ def test_who_does_not_hang_up_is_waited_for_a_moment() -> None:
     serving(scene)
 
 
-def test_who_goes_on_and_on_is_cut_off() -> None:
+def test_lingering_ends_after_too_much_input() -> None:
     async def scene(site: Site) -> None:
         peer = await broken(site)
         for _ in range(LINGER_BYTES // 65_536):
@@ -81,7 +81,7 @@ def test_who_goes_on_and_on_is_cut_off() -> None:
     serving(scene)
 
 
-def test_leaving_waits_for_requests_that_cross_the_last_goaway() -> None:
+def test_shutdown_lingers_for_requests_that_cross_the_final_goaway() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         peer.transport.stays = True
@@ -104,10 +104,10 @@ def test_leaving_waits_for_requests_that_cross_the_last_goaway() -> None:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_goaway_is_read_behind_what_was_still_sent(
+def test_goaway_arrives_although_the_peer_is_still_sending(
     run: Callable[[Coroutine[Any, Any, None]], None],
 ) -> None:
-    """Over a socket: without waiting the kernel would answer the rest with a reset."""
+    """Uses a real socket: without lingering, the kernel would respond to the input with a reset."""
 
     async def scene() -> None:
         server = port()

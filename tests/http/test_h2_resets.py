@@ -1,4 +1,4 @@
-"""Who resets streams rapidly is thrown out, and slows down nobody; who gives up late is not."""
+"""Rapid resets are throttled and end the connection, but late cancellations are not penalized."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
 LIMITS = H2Limits()
-MANY = 9_999  # streams that may be open at once, nearly
+MANY = 9_999  # just below the limit of concurrent streams
 BLOCK = h2.block(h2.request_fields(b"/t.T/Waits"))
 FLOODERS = 50
 COUNT = LIMITS.resets.burst + 500
@@ -39,14 +39,14 @@ def test_rapid_resets_end_the_connection() -> None:
 
 
 @pytest.mark.parametrize("age_s", [0.0, LIMITS.old_stream_s - 0.01])
-def test_streams_that_are_reset_young_are_punished_however_many_are_open(age_s: float) -> None:
+def test_early_resets_are_penalized_however_many_streams_are_open(age_s: float) -> None:
     talk = Conversation()
     talk.say(requests(ids(MANY)))
     talk.now_s += age_s
     talk.breaks(resets(ids(MANY)), code=h2.ENHANCE_YOUR_CALM)
 
 
-def test_thousands_of_calls_that_are_given_up_late_are_not_punished() -> None:
+def test_thousands_of_late_cancellations_are_not_penalized() -> None:
     talk = Conversation()
     for first in (1, 2 * MANY + 1):
         talk.say(requests(ids(MANY, first)))
@@ -56,7 +56,7 @@ def test_thousands_of_calls_that_are_given_up_late_are_not_punished() -> None:
     talk.alive()
 
 
-def test_a_deadline_that_both_sides_know_is_no_rapid_reset() -> None:
+def test_resets_at_a_known_deadline_are_not_rapid_resets() -> None:
     """Over gRPC: the server ends the calls a moment before the client resets them."""
 
     async def scene(site: Site) -> None:
@@ -84,7 +84,7 @@ def test_a_second_reset_of_an_expired_stream_counts() -> None:
     talk.breaks(h2.rst_stream(1) * (LIMITS.resets.burst + 1), code=h2.ENHANCE_YOUR_CALM)
 
 
-def test_a_peer_that_calms_down_is_suspected_no_more() -> None:
+def test_a_peer_that_calms_down_is_no_longer_throttled() -> None:
     talk = Conversation()
     talk.say(rapid(LIMITS.resets.burst // 2))
     assert talk.connection.suspect(talk.now_s)
@@ -92,7 +92,7 @@ def test_a_peer_that_calms_down_is_suspected_no_more() -> None:
     assert not talk.connection.suspect(talk.now_s)
 
 
-def test_many_floods_take_no_more_of_a_turn_of_the_loop_than_one() -> None:
+def test_many_floods_take_no_more_of_an_iteration_than_one() -> None:
     async def scene(site: Site) -> None:
         flooders = [(await site.connect()).transport for _ in range(FLOODERS)]
         modest = await site.connect()
@@ -120,7 +120,7 @@ def test_many_floods_take_no_more_of_a_turn_of_the_loop_than_one() -> None:
     serving(scene, *Echo().methods, connections=ConnectionLimits(connections_of_address=100))
 
 
-def test_a_suspect_is_heard_to_the_end() -> None:
+def test_all_input_of_a_throttled_peer_is_processed() -> None:
     async def scene(site: Site) -> None:
         suspect = await site.connect()
         suspect.transport.receive(rapid(600))
@@ -141,5 +141,5 @@ def rapid(count: int) -> bytes:
 
 
 def begun(flooders: list[PortTransport]) -> int:
-    """How many requests of them all have been looked at."""
+    """Return how many requests of all flooders the server has processed."""
     return sum((one.protocol.connection.last_stream_id + 1) // 2 for one in flooders)

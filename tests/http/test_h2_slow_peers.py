@@ -1,4 +1,4 @@
-"""Peers that read slowly, not at all, or hang up: what they hold is let go of, no more, no less."""
+"""Peers that read slowly, stop reading or disconnect: timeouts, and the release of resources."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from tests.http.noted_calls import NotedCalls
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import FakeTransport, settle
 
-TLS_HIGH_BYTES = 512 * 1024  # asyncio's limit for what it encrypts, unless told otherwise
+TLS_HIGH_BYTES = 512 * 1024  # asyncio's default write buffer limit with TLS
 TIMES = H2Times()
 WIDE = h2.settings((h2.INITIAL_WINDOW_SIZE, h2.LARGEST_WINDOW)) + h2.window_update(0, 2**30)
 LISTEN = "/test.Test/Listen"
 
 
 class Site:
-    """One connection of a server on a fake transport, whose time the test moves."""
+    """One server connection on a fake transport, with a clock that the test advances."""
 
     def __init__(self) -> None:
         self.ended: list[str] = []
@@ -64,14 +64,14 @@ class Site:
         return self.transport
 
     def later(self, seconds: float) -> None:
-        """Let time pass, in the server's ticks of a second."""
+        """Advance the clock, running the timeout checks once a second."""
         for _ in range(int(seconds)):
             self.now_s += 1.0
             self.protocol.tick(self.now_s)
 
     @staticmethod
     async def _answer(request: WebRequest, response: WebResponse) -> None:
-        """Send as many bytes as the path says."""
+        """Respond with the number of bytes given in the path."""
         await response.start(200, [])
         await response.write(bytes(int(request.path[1:])))
 
@@ -105,7 +105,7 @@ def pongs(transport: FakeTransport) -> int:
 
 
 @pytest.mark.parametrize("size_bytes", [CONTROL_BYTES - 1, CONTROL_BYTES + 1000, 400_000, 900_000])
-def test_a_peer_that_reads_late_is_heard_again_under_tls(size_bytes: int) -> None:
+def test_reading_resumes_with_tls_after_a_peer_reads_late(size_bytes: int) -> None:
     async def scene() -> None:
         site = Site()
         site.transport.set_write_buffer_limits(high=TLS_HIGH_BYTES)
@@ -142,7 +142,7 @@ def test_a_peer_that_reads_slowly_is_kept_and_one_that_stops_is_not() -> None:
     asyncio.run(scene())
 
 
-def test_the_handlers_of_a_client_that_hangs_up_end_though_it_does_not_read() -> None:
+def test_handlers_are_cancelled_when_a_client_half_closes_without_reading() -> None:
     async def scene() -> None:
         site = Site()
         transport = site.connect()
@@ -150,7 +150,7 @@ def test_the_handlers_of_a_client_that_hangs_up_end_though_it_does_not_read() ->
         await settle()
         assert site.listeners == 1
         transport.stalled = True
-        transport.receive(h2.ping())  # whose answer is not taken
+        transport.receive(h2.ping())  # its acknowledgement is never read
         transport.end()
         await settle()
         assert site.listeners == 0
@@ -169,7 +169,7 @@ def test_a_peer_that_sends_without_a_pause_is_kept_and_one_that_stops_in_a_frame
         site.protocol.loop = MovedLoop(site)
         transport = site.connect()
         unknown = h2.frame(0x99, 0, 0, bytes(1000))
-        size_bytes = 1010  # no piece ends where a frame does
+        size_bytes = 1010  # no chunk ends at a frame boundary
         for piece in piece_by_piece(unknown * 900, size_bytes):
             transport.receive(piece)
             site.later(1)
@@ -183,7 +183,7 @@ def test_a_peer_that_sends_without_a_pause_is_kept_and_one_that_stops_in_a_frame
 
 
 class MovedLoop:
-    """A loop whose time is the site's."""
+    """An event loop proxy that uses the test's clock."""
 
     def __init__(self, site: Site) -> None:
         self._loop, self._site = site.protocol.loop, site
@@ -196,7 +196,7 @@ class MovedLoop:
 def test_streams_that_are_reset_leave_nothing_waiting_for_a_window() -> None:
     it = Conversation()
     it.say(h2.headers(1, end_stream=True))
-    it.answer(1, bytes(h2.DEFAULT_WINDOW))  # the connection's window is shut now
+    it.answer(1, bytes(h2.DEFAULT_WINDOW))  # the connection's window is now closed
     for number in range(3, 1003, 2):
         it.say(h2.headers(number, end_stream=True))
         it.answer(number)

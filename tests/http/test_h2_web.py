@@ -1,4 +1,4 @@
-"""Pages and JSON over HTTP/2: requests that are no gRPC."""
+"""Non-gRPC requests over HTTP/2: web pages and JSON."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def fields(method: str = "GET", path: str = "/page", *more: tuple[bytes, bytes])
 async def ask(
     peer: Peer, head: h2.Fields | None = None, *pieces: bytes, end: bool = True
 ) -> Answer:
-    """Make a request; return its answer, which grows."""
+    """Make a request; return its response, which fills as frames arrive."""
     number = peer.begin()
     frames = [h2.headers(number, head or fields(), end_stream=end and not pieces)]
     frames += [h2.data(number, piece) for piece in pieces[:-1]]
@@ -72,7 +72,7 @@ def test_a_body_comes_back(pieces: tuple[bytes, ...]) -> None:
     assert answer.reset is None
 
 
-def test_a_handler_knows_what_was_asked() -> None:
+def test_a_handler_gets_the_method_path_and_headers() -> None:
     head = fields(
         *("PUT", "/a%20b?c=d?e"),
         *((b"x-two", b"1"), (b"cookie", b"a=b"), (b"x-two", b"2"), (b"cookie", b"c=d")),
@@ -84,7 +84,7 @@ def test_a_handler_knows_what_was_asked() -> None:
     assert not request.secure
 
 
-def test_a_handler_knows_who_asks_under_tls() -> None:
+def test_a_handler_gets_the_client_identity_with_tls() -> None:
     async def scene(site: Site) -> None:
         certificate = {"subject": ((("commonName", "root"),),)}
         peer = Peer(site.arrive(sslcontext=object(), peercert=certificate))
@@ -95,7 +95,7 @@ def test_a_handler_knows_who_asks_under_tls() -> None:
     assert (request.secure, request.certificate_name) == (True, "root")
 
 
-def test_an_answer_to_head_has_no_body() -> None:
+def test_a_response_to_head_has_no_body() -> None:
     async def page(_request: Any, response: Any) -> None:
         await response.start(200, [], body_bytes=4)
         await response.write(b"page")
@@ -125,7 +125,7 @@ def test_a_body_too_large_is_refused_before_it_ends() -> None:
     serving(scene, web=echo)
 
 
-def test_an_error_before_the_answer_is_500() -> None:
+def test_an_error_before_the_response_is_500() -> None:
     async def fails(_request: Any, _response: Any) -> None:
         raise ValueError("oh")
 
@@ -135,7 +135,7 @@ def test_an_error_before_the_answer_is_500() -> None:
     assert site.failures == [("/page", "ValueError('oh')")]
 
 
-def test_an_error_within_the_answer_breaks_it_off() -> None:
+def test_an_error_during_the_response_resets_the_stream() -> None:
     async def fails(_request: Any, response: Any) -> None:
         await response.start(200, [])
         await response.write(b"half")
@@ -147,7 +147,7 @@ def test_an_error_within_the_answer_breaks_it_off() -> None:
     assert len(site.failures) == 1
 
 
-def test_a_handler_without_an_answer_is_an_error() -> None:
+def test_a_handler_without_a_response_is_an_error() -> None:
     async def silent(_request: Any, _response: Any) -> None:
         return
 
@@ -180,7 +180,7 @@ def test_a_client_that_resets_cancels_the_handler() -> None:
     serving(scene, web=waits)
 
 
-def test_a_server_that_stops_breaks_off_what_runs() -> None:
+def test_shutdown_resets_running_requests() -> None:
     async def waits(_request: Any, response: Any) -> None:
         await response.start(200, [])
         await asyncio.sleep(1_000)
@@ -218,7 +218,7 @@ def test_a_client_that_opens_no_window_makes_the_handler_wait() -> None:
     serving(scene, web=talks)
 
 
-def test_a_handler_ends_once_a_long_answer_of_known_length_is_taken() -> None:
+def test_a_handler_ends_once_a_long_response_of_known_length_is_sent() -> None:
     ended = []
 
     async def page(_request: Any, response: Any) -> None:
@@ -237,7 +237,7 @@ def test_a_handler_ends_once_a_long_answer_of_known_length_is_taken() -> None:
     serving(scene, web=page)
 
 
-def test_a_handler_that_reads_nothing_shuts_the_window() -> None:
+def test_a_handler_that_reads_nothing_closes_the_window() -> None:
     go = asyncio.Event()
 
     async def late(request: Any, response: Any) -> None:
@@ -324,7 +324,7 @@ def test_calls_and_pages_share_a_connection() -> None:
 
 
 @pytest.mark.parametrize("said", [b"", b"{"])
-def test_a_body_that_never_ends_has_its_time(said: bytes) -> None:
+def test_a_body_that_never_ends_times_out(said: bytes) -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await ask(peer, fields("POST"), said, end=False)
@@ -361,7 +361,7 @@ def test_a_body_that_comes_steadily_may_take_longer() -> None:
     serving(scene, web=counts)
 
 
-def test_a_client_may_be_silent_once_the_answer_has_begun() -> None:
+def test_the_body_timeout_ends_when_the_response_starts() -> None:
     async def talks(request: Any, response: Any) -> None:
         await response.start(200, [])
         async for piece in request.chunks:
@@ -382,8 +382,8 @@ async def _answers_at_once(_request: Any, response: Any) -> None:
     await response.write(b"none")
 
 
-def test_a_client_may_finish_a_short_body_that_nobody_wants() -> None:
-    # curl fails if it is told to stop sending, although it has the whole answer.
+def test_a_client_may_finish_a_short_body_that_the_handler_ignores() -> None:
+    # curl fails if its upload is reset, even when it has the complete response.
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await ask(peer, fields("POST"), end=False)
@@ -395,7 +395,7 @@ def test_a_client_may_finish_a_short_body_that_nobody_wants() -> None:
     serving(scene, web=_answers_at_once)
 
 
-def test_a_client_that_does_not_finish_is_told_to_stop_soon() -> None:
+def test_a_client_that_does_not_finish_its_body_is_reset_soon() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await ask(peer, fields("POST"), end=False)

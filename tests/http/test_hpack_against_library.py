@@ -1,4 +1,4 @@
-"""The PyPI library hpack as oracle: the same blocks, the same lists, the same errors."""
+"""Differential tests of HPACK against the hpack library: the same lists and the same errors."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def random_fields(draw: random.Random) -> Fields:
 
 
 def random_block(draw: random.Random, table_max_bytes: int) -> bytes:
-    """Return a block made of every form; its indices are right more often than not."""
+    """Return a block with every kind of representation. Most of its indexes are valid."""
     parts = [resize(draw.randrange(table_max_bytes + 1)) for _ in range(draw.choice((0, 0, 0, 1)))]
     for _ in range(draw.randrange(10)):
         index = draw.choice((draw.randrange(1, FIRST_DYNAMIC), FIRST_DYNAMIC, FIRST_DYNAMIC + 3))
@@ -98,7 +98,7 @@ def test_lists_survive_the_librarys_encoder(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_blocks_of_every_form_mean_the_same(seed: int) -> None:
+def test_blocks_of_every_representation_decode_the_same(seed: int) -> None:
     draw = random.Random(seed)
     table_max_bytes = draw.choice((0, 33, 64, 200, 4096))
     decoder = HeaderDecoder(table_max_bytes, LIST_MAX_BYTES)

@@ -1,4 +1,4 @@
-"""What RFC 7541 and RFC 9113 demand of a decoder of header blocks, one test a rule."""
+"""The requirements of RFC 7541 and RFC 9113 for an HPACK decoder, one test per rule."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_2_1_fields_keep_their_order_and_their_number() -> None:
     assert HeaderDecoder().decode(block) == ((b"b", b"2"), (b"a", b"1"), (b"b", b"2"))
 
 
-def test_2_3_1_every_entry_of_the_static_table_can_be_named() -> None:
+def test_2_3_1_every_entry_of_the_static_table_can_be_referenced() -> None:
     block = b"".join(map(indexed, EVERY_STATIC_INDEX))
     assert HeaderDecoder().decode(block) == STATIC_TABLE
 
@@ -65,7 +65,7 @@ def test_2_3_3_the_newest_entry_has_the_lowest_index() -> None:
     assert newest(decoder, 2) == [(b"b", b"2"), (b"a", b"1")]
 
 
-def test_2_3_3_an_entry_can_be_named_in_the_block_that_adds_it() -> None:
+def test_2_3_3_an_entry_can_be_referenced_in_the_block_that_adds_it() -> None:
     assert HeaderDecoder().decode(A + indexed(FIRST_DYNAMIC)) == ((b"a", b"1"), (b"a", b"1"))
 
 
@@ -84,14 +84,14 @@ def test_2_3_3_an_index_beyond_both_tables_is_an_error(entries: int, form: str) 
     assert_refused(decoder, block)
 
 
-def test_2_3_3_an_evicted_entry_can_not_be_named() -> None:
+def test_2_3_3_an_evicted_entry_cannot_be_referenced() -> None:
     decoder = HeaderDecoder(2 * ENTRY_BYTES)
     decoder.decode(A + A + B)
     assert newest(decoder, 2) == [(b"b", b"2"), (b"a", b"1")]
     assert_refused(decoder, indexed(FIRST_DYNAMIC + 2))
 
 
-def test_4_1_an_entry_takes_up_its_lengths_and_32() -> None:
+def test_4_1_an_entry_counts_as_its_lengths_plus_32() -> None:
     decoder = HeaderDecoder(2 * ENTRY_BYTES - 1)
     decoder.decode(A + B)
     assert newest(decoder, 1) == [(b"b", b"2")]
@@ -130,7 +130,7 @@ def test_4_2_a_size_update_may_be_all_of_a_block() -> None:
     assert_refused(decoder, indexed(FIRST_DYNAMIC + 1))
 
 
-def test_4_2_a_table_above_the_default_size_begins_when_the_peer_says_so() -> None:
+def test_4_2_a_table_grows_above_the_default_only_after_a_size_update() -> None:
     decoder = HeaderDecoder(8192)
     large = literal(b"a", b"x" * 4064)
     decoder.decode(large)
@@ -195,7 +195,7 @@ def test_5_2_a_block_that_ends_early_is_an_error(compressed: bool) -> None:
 
 
 @pytest.mark.parametrize("length", [126, 127, 128, 254, 255, 256, 20_000])
-def test_5_2_strings_of_any_length_are_taken(length: int) -> None:
+def test_5_2_strings_of_any_length_are_accepted(length: int) -> None:
     field = (b"n" * length, b"~" * length)
     for compressed in (False, True):
         assert HeaderDecoder().decode(literal(*field, PLAIN, compressed=compressed)) == (field,)
@@ -246,11 +246,11 @@ def test_a_list_that_is_too_large_changes_the_table_all_the_same() -> None:
     assert decoder.decode(indexed(FIRST_DYNAMIC + 2)) == ((b"b", b"2"),)
 
 
-def test_an_error_behind_the_end_of_a_list_that_is_too_large_is_an_error() -> None:
+def test_an_invalid_field_after_the_list_limit_is_still_an_error() -> None:
     assert_refused(HeaderDecoder(max_list_bytes=100), A * 5 + b"\x80")
 
 
-def test_a_remembered_block_is_forgotten_when_the_table_changes() -> None:
+def test_a_table_change_invalidates_the_block_cache() -> None:
     decoder = HeaderDecoder()
     block = indexed(FIRST_DYNAMIC)
     changes = [A, B, A, resize(ENTRY_BYTES) + B, resize(0) + resize(4096) + A]
@@ -262,7 +262,7 @@ def test_a_remembered_block_is_forgotten_when_the_table_changes() -> None:
     assert_refused(decoder, block)
 
 
-def test_a_block_that_changes_the_table_is_not_remembered() -> None:
+def test_a_block_that_changes_the_table_is_not_cached() -> None:
     decoder = HeaderDecoder()
     decoder.decode(A)
     decoder.decode(A)
@@ -296,7 +296,7 @@ def test_a_block_that_expands_takes_no_more_memory_than_the_limit_allows(kind: s
 
 
 @pytest.mark.parametrize("kind", ["many fields", "long blocks", "strings", "right ones"])
-def test_what_is_remembered_of_a_connection_is_bounded(kind: str) -> None:
+def test_the_caches_of_a_connection_are_bounded(kind: str) -> None:
     decoder = HeaderDecoder()
     tracemalloc.start()
     try:

@@ -1,4 +1,4 @@
-"""What RFC 7541 demands of an encoder of header blocks, and what ours promises beyond that."""
+"""The requirements of RFC 7541 for an HPACK encoder, and the further guarantees of ours."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_2_1_fields_keep_their_order_and_their_number() -> None:
     assert decoded(HeaderEncoder().encode(fields)) == fields
 
 
-def test_6_1_what_the_static_table_has_is_sent_as_its_index() -> None:
+def test_6_1_fields_of_the_static_table_are_sent_as_indexes() -> None:
     for index, field in enumerate(STATIC_TABLE, 1):
         assert HeaderEncoder().encode((field,)) == bytes([0x80 | index])
 
@@ -53,7 +53,7 @@ def test_5_1_strings_of_any_length_are_sent(length: int) -> None:
 
 
 @pytest.mark.parametrize("size_bytes", [0, 1, 100, 4095])
-def test_4_2_a_table_below_the_default_size_is_given_up_once(size_bytes: int) -> None:
+def test_4_2_a_lowered_table_limit_causes_one_size_update(size_bytes: int) -> None:
     encoder = HeaderEncoder()
     plain = encoder.encode(ANSWER)
     encoder.peer_table_size(size_bytes)
@@ -65,7 +65,7 @@ def test_4_2_a_table_below_the_default_size_is_given_up_once(size_bytes: int) ->
 
 
 @pytest.mark.parametrize("size_bytes", [4096, 4097, 1 << 32])
-def test_4_2_a_table_of_the_default_size_or_more_needs_no_word(size_bytes: int) -> None:
+def test_4_2_a_limit_of_the_default_size_or_more_needs_no_size_update(size_bytes: int) -> None:
     encoder = HeaderEncoder()
     plain = encoder.encode(ANSWER)
     encoder.peer_table_size(size_bytes)
@@ -87,7 +87,7 @@ def test_4_2_another_connections_blocks_are_not_touched() -> None:
     assert other.encode(ANSWER) == plain
 
 
-def test_a_strict_peer_that_lowered_its_table_takes_our_blocks() -> None:
+def test_a_strict_peer_that_lowered_its_table_accepts_our_blocks() -> None:
     decoder = hpack.Decoder()
     decoder.max_allowed_table_size = 50
     encoder = HeaderEncoder()
@@ -111,7 +111,7 @@ def test_a_list_has_the_same_block_whatever_was_encoded_before(seed: int) -> Non
     assert [decoded(block) for block in first] == lists
 
 
-def test_what_is_remembered_of_lists_is_bounded() -> None:
+def test_the_block_cache_is_bounded() -> None:
     encoder = HeaderEncoder()
     tracemalloc.start()
     try:

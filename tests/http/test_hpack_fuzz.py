@@ -1,4 +1,4 @@
-"""Octets nobody should send: only the two exceptions, a table in bounds, a decoder that goes on."""
+"""Fuzzing of the HPACK decoder: only documented exceptions, a bounded table and bounded memory."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def size_bytes(fields: tuple[tuple[bytes, bytes], ...] | list[tuple[bytes, bytes
 
 
 def random_octets(draw: random.Random) -> bytes:
-    """Return octets that mean nothing, or fields some of whose octets were changed."""
+    """Return random bytes, or encoded fields with some bytes changed."""
     if draw.randrange(2):
         return draw.randbytes(draw.choice((1, 2, 3, 8, 40, 200)))
     pieces = (
@@ -37,7 +37,7 @@ def random_octets(draw: random.Random) -> bytes:
 
 
 def survive(seed: int, blocks: int) -> tuple[int, int, int]:
-    """Decode random blocks; return how many were right, too large and wrong."""
+    """Decode random blocks; return how many were valid, too large and invalid."""
     draw = random.Random(seed)
     decoder = HeaderDecoder(4096, LIST_MAX_BYTES)
     right = too_large = wrong = 0
@@ -75,7 +75,7 @@ def test_many_random_blocks_end_as_a_list_or_as_one_of_two_errors(seed: int) -> 
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_decoder_that_remembers_says_the_same_as_one_that_does_not(seed: int) -> None:
+def test_the_caches_do_not_change_the_decoders_results(seed: int) -> None:
     draw = random.Random(seed)
     decoder, forgetful = HeaderDecoder(), HeaderDecoder()
     pool = [indexed(draw.randrange(1, 70)) * draw.randrange(1, 4) for _ in range(30)]
@@ -97,7 +97,7 @@ def test_random_blocks_leave_little_memory_behind() -> None:
     draw = random.Random(3)
     blocks = [random_octets(draw) for _ in range(500)]
     decoders = [HeaderDecoder() for _ in range(20)]
-    for block in blocks:  # fills what all connections share
+    for block in blocks:  # fills the cache that all connections share
         _try(HeaderDecoder(), block)
     tracemalloc.start()
     try:

@@ -94,7 +94,7 @@ def test_a_string_cut_off_within_a_symbol_is_an_error() -> None:
                 huffman.decode(whole[:length])
 
 
-def test_a_wrong_string_is_an_error_of_its_block() -> None:
+def test_an_invalid_string_is_a_header_block_error() -> None:
     for wrong in (b"\xff", b"\xff\xff\xff\xff", b"\x00"):
         block = b"\x00\x01a" + bytes([0x80 | len(wrong)]) + wrong
         with pytest.raises(HeaderBlockError):
@@ -102,7 +102,7 @@ def test_a_wrong_string_is_an_error_of_its_block() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_what_is_encoded_is_decoded(seed: int) -> None:
+def test_encoding_round_trips(seed: int) -> None:
     draw = random.Random(seed)
     for _ in range(300):
         text = draw.randbytes(draw.randrange(60))

@@ -1,4 +1,4 @@
-"""Who leaves requests incomplete gives way to those who go on with theirs."""
+"""The memory budget evicts stalled incomplete requests in favor of active ones."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ CALL = h2.request_fields(PATH.encode())
 
 @pytest.mark.parametrize("first", [CALL, JSON])
 @pytest.mark.parametrize("second", [CALL, JSON])
-def test_the_oldest_incomplete_request_gives_way(first: h2.Fields, second: h2.Fields) -> None:
+def test_the_oldest_incomplete_request_is_evicted(first: h2.Fields, second: h2.Fields) -> None:
     async def scene() -> None:
         site = Site()
         idle, busy = site.connect(), site.connect()
@@ -104,7 +104,7 @@ def test_the_oldest_incomplete_request_gives_way(first: h2.Fields, second: h2.Fi
     asyncio.run(scene())
 
 
-def test_who_wants_more_than_there_is_gives_way_itself() -> None:
+def test_a_request_larger_than_the_budget_evicts_itself() -> None:
     async def chunks() -> AsyncIterator[bytes]:
         yield bytes(SIZE_BYTES)
         yield b"x"

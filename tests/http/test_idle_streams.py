@@ -1,4 +1,4 @@
-"""Streams on which nothing is asked cost little once a connection has many of them."""
+"""Unused streams cost little once a connection has many of them."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
 PATH = "/t.T/Listen"
-GRACE_S = 50.0  # more than anybody needs who notices that there is nothing to finish
+GRACE_S = 50.0  # far longer than needed if the server sees that nothing is pending
 
 
 class Listener:
-    """Counts how often it was started, and echoes."""
+    """An echo handler that counts how often it was started."""
 
     def __init__(self, *, client_first: bool) -> None:
         self.started = 0
@@ -31,7 +31,7 @@ class Listener:
 
 
 async def crowd(peer: Peer, listener: Listener, started: int) -> None:
-    """Open so many streams that the next one is one of many."""
+    """Open enough streams that the handler of the next one starts lazily."""
     for _ in range(STREAMS_STARTED_AT_ONCE):
         await peer.call(PATH, end=False)
     for _ in range(started):
@@ -46,7 +46,7 @@ async def idle(peer: Peer) -> Answer:
 
 
 @pytest.mark.parametrize("client_first", [False, True])
-def test_one_of_many_streams_starts_with_its_first_message(client_first: bool) -> None:
+def test_a_lazy_stream_starts_with_its_first_message(client_first: bool) -> None:
     listener = Listener(client_first=client_first)
 
     async def scene(site: Site) -> None:
@@ -63,7 +63,7 @@ def test_one_of_many_streams_starts_with_its_first_message(client_first: bool) -
     serving(scene, listener.method)
 
 
-def test_one_of_many_streams_that_the_client_ends_without_a_message_ends_well() -> None:
+def test_a_lazy_stream_that_ends_without_a_message_succeeds() -> None:
     listener = Listener(client_first=True)
 
     async def scene(site: Site) -> None:
@@ -78,7 +78,7 @@ def test_one_of_many_streams_that_the_client_ends_without_a_message_ends_well() 
     serving(scene, listener.method)
 
 
-def test_a_server_that_stops_does_not_wait_for_what_was_never_asked() -> None:
+def test_shutdown_does_not_wait_for_unused_streams() -> None:
     listener = Listener(client_first=True)
 
     async def scene(site: Site) -> None:

@@ -1,4 +1,4 @@
-"""Handlers of streams that come or go in crowds begin and end a few in each turn of the loop."""
+"""Pacing: when many streams open or close at once, a few handlers run per event loop iteration."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.kit import raw_h2 as h2
 CROWD = 20 * MOST_TOGETHER
 
 
-def test_a_crowd_is_served_in_portions_and_others_in_between() -> None:
+def test_many_handlers_are_paced_and_other_clients_run_in_between() -> None:
     done: list[tuple[str, int]] = []
 
     def work(name: str, number: int) -> None:
@@ -46,7 +46,7 @@ def test_a_crowd_is_served_in_portions_and_others_in_between() -> None:
 
 
 class Listeners:
-    """Handlers that wait for ever, each with something that can be seen to go."""
+    """Handlers that wait forever, each holding an object whose release the test can observe."""
 
     def __init__(self) -> None:
         self.begun = 0
@@ -55,7 +55,7 @@ class Listeners:
         self.method = Method("/t.T/Listen", Kind.BIDI, bytes, self._listen)
 
     class Held:
-        """What a handler has."""
+        """The object that a handler holds."""
 
     async def _listen(self, requests: AsyncIterator[bytes], _send: Send, _call: Call) -> None:
         held = self.Held()
@@ -84,8 +84,8 @@ async def until(peer: Peer, listeners: Listeners, count: int) -> None:
     raise AssertionError(f"{listeners.open} of {count} after {peer.transport.sent!r}")
 
 
-def test_what_streams_held_is_free_when_their_connection_is_gone() -> None:
-    """The garbage collector is not needed for it, which has much to look at then."""
+def test_streams_are_freed_with_their_connection() -> None:
+    """Reference counting must suffice, because a garbage collection would be slow at that point."""
     listeners = Listeners()
 
     async def scene(site: Site) -> None:
@@ -106,7 +106,7 @@ def test_what_streams_held_is_free_when_their_connection_is_gone() -> None:
         gc.enable()
 
 
-def test_handlers_whose_streams_have_ended_meanwhile_never_begin() -> None:
+def test_handlers_of_streams_that_ended_meanwhile_never_start() -> None:
     listeners = Listeners()
 
     async def scene(site: Site) -> None:

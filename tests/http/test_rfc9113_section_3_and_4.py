@@ -1,4 +1,4 @@
-"""RFC 9113 sections 3 and 4: the prefaces, the form of frames, header blocks. One test a rule."""
+"""RFC 9113 sections 3 and 4: prefaces, the frame format and header blocks. One test per rule."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def test_3_4_the_servers_preface_is_a_settings_frame() -> None:
 
 
 @pytest.mark.parametrize("cut", range(1, len(h2.PREFACE)))
-def test_3_4_the_clients_preface_may_come_in_pieces(cut: int) -> None:
-    """The client's preface is 24 fixed octets, however the transport cuts them."""
+def test_3_4_the_clients_preface_may_arrive_in_chunks(cut: int) -> None:
+    """The client's preface is 24 fixed octets, however the transport splits them."""
     talk = Conversation(opened=False)
     talk.say(h2.PREFACE[:cut])
     talk.say(h2.PREFACE[cut:] + h2.settings())
@@ -70,7 +70,7 @@ def test_4_1_unused_flags_are_ignored(kind: int, flags: int, payload: bytes) -> 
 
 
 def test_4_1_unused_flags_are_not_sent() -> None:
-    """Flags that a frame's type does not define are unset in what is sent, and the reserved bit."""
+    """The reserved bit, and flags that a frame's type does not define, are sent as 0."""
     defined = {h2.DATA: 0x9, h2.HEADERS: 0x2D, h2.SETTINGS: 1, h2.PING: 1, h2.CONTINUATION: 4}
     talk = Conversation()
     talk.say(h2.headers(1, end_stream=True), h2.ping())
@@ -95,8 +95,8 @@ def test_4_1_the_reserved_bit_is_ignored() -> None:
     talk.alive()
 
 
-def test_4_2_frames_of_16384_octets_are_taken() -> None:
-    """Every implementation takes frames of 2^14 octets."""
+def test_4_2_frames_of_16384_octets_are_accepted() -> None:
+    """Every implementation accepts frames of 2^14 octets."""
     talk = Conversation()
     talk.say(h2.headers(1), h2.data(1, bytes(h2.DEFAULT_FRAME)))
     assert talk.seen.bodies == [(1, bytes(h2.DEFAULT_FRAME), False)]
@@ -113,7 +113,7 @@ def test_4_2_larger_frames_than_announced_are_an_error(kind: int) -> None:
 
 
 def test_4_2_a_frame_too_large_is_not_waited_for() -> None:
-    """The announced length alone is the error: nobody makes us wait for 16 MiB."""
+    """The announced length alone causes the error, without waiting for up to 16 MiB of payload."""
     head = h2.frame(h2.DATA, 0, 1, b"", length=2**24 - 1)
     Conversation().breaks(head, code=h2.FRAME_SIZE_ERROR)
 
@@ -131,13 +131,13 @@ def test_4_2_a_frame_too_large_is_not_waited_for() -> None:
     ids=["priority", "padding", "goaway", "settings", "window", "ping"],
 )
 def test_4_2_frames_too_short_for_their_fields_are_an_error(short: bytes) -> None:
-    """A frame without its mandatory octets that touches the connection's state ends it."""
+    """A frame that affects connection state and lacks mandatory octets ends the connection."""
     Conversation().breaks(short, code=h2.FRAME_SIZE_ERROR)
 
 
 @pytest.mark.parametrize("size", [h2.DEFAULT_FRAME, 20_000, 2**24 - 1])
 def test_4_2_no_frame_is_sent_above_the_peers_limit(size: int) -> None:
-    """What is sent keeps to the peer's SETTINGS_MAX_FRAME_SIZE."""
+    """Frames that are sent obey the peer's SETTINGS_MAX_FRAME_SIZE."""
     talk = Conversation()
     wide = (h2.INITIAL_WINDOW_SIZE, 1_000_000)
     talk.say(h2.settings((h2.MAX_FRAME_SIZE, size), wide), h2.window_update(0, 1_000_000))
@@ -180,7 +180,7 @@ def test_4_3_a_block_may_be_cut_anywhere() -> None:
     ],
     ids=lambda frame: repr(h2.parse(frame)[0][0]),
 )
-def test_4_3_nothing_stands_between_the_frames_of_a_block(between: bytes) -> None:
+def test_4_3_no_frame_may_interrupt_a_block(between: bytes) -> None:
     """A block's frames follow each other; any other frame is a connection error PROTOCOL_ERROR."""
     talk = Conversation()
     talk.say(h2.headers(1, ANY_REQUEST[:10], end_headers=False))
@@ -190,13 +190,13 @@ def test_4_3_nothing_stands_between_the_frames_of_a_block(between: bytes) -> Non
 @pytest.mark.parametrize(
     "block", [b"\x80", b"\xff\xff\xff\xff\xff\xff", b"\x00\x05abc", b"\x40"], ids=repr
 )
-def test_4_3_a_block_that_can_not_be_decoded_ends_the_connection(block: bytes) -> None:
+def test_4_3_an_undecodable_block_ends_the_connection(block: bytes) -> None:
     """A decoding error is a connection error COMPRESSION_ERROR."""
     Conversation().breaks(h2.headers(1, block), code=h2.COMPRESSION_ERROR)
 
 
 def test_4_3_blocks_of_refused_streams_are_decoded_all_the_same() -> None:
-    """The table of fields is shared, so a block counts even when its stream is refused."""
+    """The HPACK table is shared, so a block is decoded even if its stream is refused."""
     talk = Conversation(H2Limits(max_concurrent_streams=1))
     adds = ANY_REQUEST + b"\x40\x05x-new\x05value"
     talk.say(h2.headers(1), h2.headers(3, adds), h2.rst_stream(1))
@@ -211,7 +211,7 @@ def test_4_3_1_a_larger_table_than_announced_is_an_error() -> None:
     Conversation().breaks(h2.headers(1, update + ANY_REQUEST), code=h2.COMPRESSION_ERROR)
 
 
-def test_4_3_1_a_smaller_table_of_the_peer_is_taken_note_of() -> None:
+def test_4_3_1_a_smaller_table_of_the_peer_causes_a_size_update() -> None:
     """After acknowledging a smaller SETTINGS_HEADER_TABLE_SIZE a block begins with the update."""
     talk = Conversation()
     talk.say(h2.settings((h2.HEADER_TABLE_SIZE, 0)), h2.headers(1, end_stream=True))

@@ -1,4 +1,4 @@
-"""RFC 9113 section 5: streams, their states and numbers, errors, extensions. One test a rule."""
+"""RFC 9113 section 5: stream states and ids, errors and extensions. One test per rule."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from tests.kit import raw_h2 as h2
 
 
 def half_closed() -> Conversation:
-    """Stream 1 has sent its whole request and has no answer yet."""
+    """Return a connection on which stream 1 has a complete request and no response yet."""
     talk = Conversation()
     talk.say(h2.headers(1, end_stream=True))
     return talk
 
 
 def closed() -> Conversation:
-    """Stream 1 was answered and both sides have ended it."""
+    """Return a connection on which both sides have ended stream 1."""
     talk = half_closed()
     talk.answer(1)
     return talk
 
 
 def reset_by_us() -> Conversation:
-    """Stream 1 was reset by the server while the request still came."""
+    """Return a connection on which the server reset stream 1 during its request."""
     talk = Conversation()
     talk.say(h2.headers(1))
     talk.connection.reset_stream(talk.stream(1), h2.CANCEL)
@@ -37,13 +37,13 @@ def reset_by_us() -> Conversation:
     [h2.data(1, b"x"), h2.rst_stream(1), h2.window_update(1, 1), h2.continuation(1, b"")],
     ids=lambda frame: repr(h2.parse(frame)[0][0]),
 )
-def test_5_1_idle_streams_take_headers_and_priority_only(frame: bytes) -> None:
+def test_5_1_idle_streams_accept_only_headers_and_priority(frame: bytes) -> None:
     """Any frame but HEADERS or PRIORITY on an idle stream: connection error PROTOCOL_ERROR."""
     Conversation().breaks(frame, code=h2.PROTOCOL_ERROR)
 
 
 @pytest.mark.parametrize("state", [Conversation, half_closed, closed, reset_by_us])
-def test_5_1_priority_is_taken_in_every_state(state: type[Conversation]) -> None:
+def test_5_1_priority_is_accepted_in_every_state(state: type[Conversation]) -> None:
     """PRIORITY can come in any state of a stream."""
     talk = state()
     assert talk.say(h2.priority(1, 3)) == []
@@ -53,21 +53,21 @@ def test_5_1_priority_is_taken_in_every_state(state: type[Conversation]) -> None
 @pytest.mark.parametrize(
     "frame", [h2.data(1, b"x"), h2.data(1, end_stream=True), h2.headers(1, end_stream=True)]
 )
-def test_5_1_half_closed_streams_take_no_data_and_headers(frame: bytes) -> None:
+def test_5_1_half_closed_streams_reject_data_and_headers(frame: bytes) -> None:
     """DATA or HEADERS after END_STREAM: stream error STREAM_CLOSED."""
     half_closed().resets(1, frame, code=h2.STREAM_CLOSED)
 
 
-def test_5_1_half_closed_streams_take_window_updates() -> None:
-    """WINDOW_UPDATE after END_STREAM widens the window of the answer."""
+def test_5_1_half_closed_streams_accept_window_updates() -> None:
+    """WINDOW_UPDATE after END_STREAM increases the window for the response."""
     talk = half_closed()
     talk.say(h2.window_update(1, 10))
     assert talk.stream(1).send_window == h2.DEFAULT_WINDOW + 10
     talk.alive()
 
 
-def test_5_1_half_closed_streams_take_resets() -> None:
-    """RST_STREAM after END_STREAM ends the answer."""
+def test_5_1_half_closed_streams_accept_resets() -> None:
+    """RST_STREAM after END_STREAM ends the response."""
     talk = half_closed()
     assert talk.say(h2.rst_stream(1)) == []
     assert talk.seen.resets == [(1, h2.CANCEL)]
@@ -75,7 +75,7 @@ def test_5_1_half_closed_streams_take_resets() -> None:
 
 
 @pytest.mark.parametrize("frame", [h2.data(1, b"x"), h2.headers(1, end_stream=True)])
-def test_5_1_closed_streams_take_no_data_and_headers(frame: bytes) -> None:
+def test_5_1_closed_streams_reject_data_and_headers(frame: bytes) -> None:
     """DATA or HEADERS after both sides have ended: connection error STREAM_CLOSED."""
     closed().breaks(frame, code=h2.STREAM_CLOSED)
 
@@ -94,7 +94,7 @@ def test_5_1_window_updates_and_resets_that_crossed_our_end_are_ignored(frame: b
     ids=lambda frame: repr(h2.parse(frame)[0][0]),
 )
 def test_5_1_frames_that_crossed_our_reset_are_ignored(frame: bytes) -> None:
-    """After sending RST_STREAM the frames of the peer that were on their way are ignored."""
+    """After RST_STREAM is sent, the peer's frames that were in flight are ignored."""
     talk = reset_by_us()
     assert [one for one in talk.say(frame) if one.kind != h2.WINDOW_UPDATE] == []
     assert not talk.seen.bodies
@@ -102,7 +102,7 @@ def test_5_1_frames_that_crossed_our_reset_are_ignored(frame: bytes) -> None:
 
 
 def test_5_1_data_that_crossed_our_reset_counts_for_the_connection() -> None:
-    """DATA that is ignored after a reset takes from the connection's window, and is given back."""
+    """DATA ignored after a reset counts against the connection's window, which is refilled."""
     talk = reset_by_us()
     given = 0
     for _ in range(2 * talk.limits.connection_window_bytes // h2.DEFAULT_FRAME):
@@ -113,7 +113,7 @@ def test_5_1_data_that_crossed_our_reset_counts_for_the_connection() -> None:
 
 
 def test_5_1_headers_that_crossed_our_reset_are_decoded() -> None:
-    """HEADERS that are ignored after a reset still change the table of fields."""
+    """HEADERS that are ignored after a reset still update the HPACK table."""
     talk = reset_by_us()
     talk.say(h2.headers(1, b"\x40\x05x-new\x05value", end_stream=True))
     talk.say(h2.headers(3, h2.block(h2.REQUEST) + bytes([0x80 | 62]), end_stream=True))
@@ -145,20 +145,20 @@ def test_5_1_nothing_is_sent_on_a_closed_stream() -> None:
 
 
 @pytest.mark.parametrize("stream_id", [2, 100])
-def test_5_1_1_clients_use_odd_numbers(stream_id: int) -> None:
-    """A client's stream with an even number is a connection error PROTOCOL_ERROR."""
+def test_5_1_1_clients_use_odd_stream_ids(stream_id: int) -> None:
+    """A client's stream with an even id is a connection error PROTOCOL_ERROR."""
     Conversation().breaks(h2.headers(stream_id, end_stream=True), code=h2.PROTOCOL_ERROR)
 
 
-def test_5_1_1_numbers_only_grow() -> None:
+def test_5_1_1_stream_ids_only_grow() -> None:
     """A new stream below an earlier one is a connection error PROTOCOL_ERROR."""
     talk = Conversation()
     talk.say(h2.headers(5, end_stream=True))
     talk.breaks(h2.headers(3, end_stream=True), code=h2.PROTOCOL_ERROR)
 
 
-def test_5_1_1_numbers_are_not_used_again() -> None:
-    """A number is used once: a second request on it is an error, and never a request."""
+def test_5_1_1_stream_ids_are_not_reused() -> None:
+    """A second request with the same stream id is an error, and is never served."""
     talk = closed()
     heard = talk.say(h2.headers(1, end_stream=True))
     assert heard[-1].kind == h2.GOAWAY
@@ -166,7 +166,7 @@ def test_5_1_1_numbers_are_not_used_again() -> None:
 
 
 def test_5_1_1_opening_a_stream_closes_the_idle_ones_below() -> None:
-    """The first use of a number closes lower ones: data on them is an error, not a new stream."""
+    """Using a stream id closes all lower idle ones, so DATA on them is an error."""
     talk = Conversation()
     talk.say(h2.headers(7, end_stream=True))
     heard = talk.say(h2.data(3, b"x"))
@@ -175,8 +175,8 @@ def test_5_1_1_opening_a_stream_closes_the_idle_ones_below() -> None:
 
 
 @pytest.mark.parametrize("stream_id", [h2.LARGEST_WINDOW])
-def test_5_1_1_the_largest_number_is_a_stream_like_others(stream_id: int) -> None:
-    """The number is of 31 bits: the last one is served."""
+def test_5_1_1_the_largest_stream_id_is_valid(stream_id: int) -> None:
+    """Stream ids have 31 bits, and the largest one is served."""
     talk = Conversation()
     talk.say(h2.headers(stream_id, end_stream=True))
     assert [stream.id for stream in talk.seen.requests] == [stream_id]
@@ -184,7 +184,7 @@ def test_5_1_1_the_largest_number_is_a_stream_like_others(stream_id: int) -> Non
 
 
 def test_5_1_2_streams_above_the_announced_limit_are_refused() -> None:
-    """A stream above our SETTINGS_MAX_CONCURRENT_STREAMS is refused, and the others live."""
+    """A stream above our SETTINGS_MAX_CONCURRENT_STREAMS is refused, and the others continue."""
     talk = Conversation(H2Limits(max_concurrent_streams=2))
     talk.say(h2.headers(1), h2.headers(3))
     heard = talk.say(h2.headers(5, end_stream=True))
@@ -197,7 +197,7 @@ def test_5_1_2_streams_above_the_announced_limit_are_refused() -> None:
 
 
 def test_5_1_2_the_limit_is_announced() -> None:
-    """The limit of concurrent streams is told in the first SETTINGS."""
+    """The first SETTINGS frame announces the limit of concurrent streams."""
     first = Conversation(H2Limits(max_concurrent_streams=123), opened=False).hear()
     assert (h2.MAX_CONCURRENT_STREAMS, 123) in first[0].settings
 
@@ -212,7 +212,7 @@ def test_5_2_1_flow_control_is_respected() -> None:
 
 
 def test_5_2_2_frames_are_read_while_data_waits_for_a_window() -> None:
-    """Frames are read and acted upon although what we send waits: no deadlock."""
+    """Incoming frames are processed while output is blocked, so flow control cannot deadlock."""
     talk = Conversation()
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)), h2.headers(1, end_stream=True))
     assert [one for one in talk.answer(1) if one.kind == h2.DATA] == []
@@ -221,8 +221,8 @@ def test_5_2_2_frames_are_read_while_data_waits_for_a_window() -> None:
     assert [one.payload for one in sent if one.kind == h2.DATA] == [b"answer"]
 
 
-def test_5_4_1_a_connection_error_is_told_with_the_last_stream() -> None:
-    """GOAWAY names the last stream that was looked at, then everything ends."""
+def test_5_4_1_a_connection_error_reports_the_last_stream() -> None:
+    """GOAWAY names the last stream that was processed, and then the connection ends."""
     talk = Conversation()
     talk.say(h2.headers(1), h2.headers(9, end_stream=True))
     assert talk.breaks(h2.frame(h2.PING, 0, 0, b"short"), code=6).last_stream_id == 9
@@ -231,7 +231,7 @@ def test_5_4_1_a_connection_error_is_told_with_the_last_stream() -> None:
 
 
 def test_5_4_2_a_stream_error_leaves_the_others_alone() -> None:
-    """RST_STREAM names the stream at fault; the others are served on."""
+    """RST_STREAM names the faulty stream, and the others are still served."""
     talk = Conversation()
     talk.say(h2.headers(1), h2.headers(3))
     talk.say(h2.window_update(1, 0))
@@ -249,7 +249,7 @@ def test_5_4_2_a_reset_is_not_answered_by_a_reset(state: type[Conversation]) -> 
 
 
 def test_5_5_unknown_settings_and_frames_are_ignored() -> None:
-    """Unknown values of what can be extended are ignored."""
+    """Unknown values of extensible protocol elements are ignored."""
     talk = Conversation()
     heard = talk.say(h2.settings((0x99, 1), (0xFFFF, 2**32 - 1)), h2.frame(0x99, 0xFF, 1, b"x"))
     assert [(one.kind, one.flags) for one in heard] == [(h2.SETTINGS, h2.ACK)]

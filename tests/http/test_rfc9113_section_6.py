@@ -1,4 +1,4 @@
-"""RFC 9113 sections 6.1 to 6.8 and 6.10, and 7: each type of frame by itself. One test a rule."""
+"""RFC 9113 sections 6.1 to 6.8, 6.10 and 7: the individual frame types. One test per rule."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.kit import raw_h2 as h2
 
 
 def opened() -> Conversation:
-    """Stream 1 has begun a request."""
+    """Return a connection on which stream 1 has started a request."""
     talk = Conversation()
     talk.say(h2.headers(1))
     return talk
@@ -20,7 +20,7 @@ def test_6_1_data_belongs_to_a_stream() -> None:
     Conversation().breaks(h2.data(0, b"x"), code=h2.PROTOCOL_ERROR)
 
 
-def test_6_1_padding_is_taken_off() -> None:
+def test_6_1_padding_is_removed() -> None:
     """The padding of DATA is not part of the body."""
     talk = opened()
     talk.say(h2.frame(h2.DATA, h2.PADDED, 1, h2.padded(b"body", 100)))
@@ -29,7 +29,7 @@ def test_6_1_padding_is_taken_off() -> None:
 
 
 def test_6_1_padding_counts_for_the_window() -> None:
-    """The whole payload, with padding and its length, takes from the windows."""
+    """The whole payload, including the padding and its length, counts against the windows."""
     talk = opened()
     stream = talk.stream(1)
     size = talk.limits.stream_window_bytes
@@ -72,10 +72,10 @@ def test_6_2_headers_belong_to_a_stream() -> None:
 
 @pytest.mark.parametrize("padding", [None, 0, 1, 255])
 @pytest.mark.parametrize("with_priority", [False, True])
-def test_6_2_padding_and_priority_of_headers_are_taken_off(
+def test_6_2_padding_and_priority_of_headers_are_removed(
     padding: int | None, with_priority: bool
 ) -> None:
-    """The optional parts of HEADERS stand around the block."""
+    """The optional fields of HEADERS surround the header block."""
     payload = (h2.u32(0) + b"\x10" if with_priority else b"") + h2.block(h2.REQUEST)
     flags = h2.WITH_PRIORITY if with_priority else 0
     if padding is not None:
@@ -110,7 +110,7 @@ def test_6_4_a_reset_belongs_to_a_stream() -> None:
 
 
 @pytest.mark.parametrize("stream_id", [1, 2, 3, 100])
-def test_6_4_idle_streams_can_not_be_reset(stream_id: int) -> None:
+def test_6_4_idle_streams_cannot_be_reset(stream_id: int) -> None:
     """RST_STREAM of an idle stream is a connection error PROTOCOL_ERROR."""
     Conversation().breaks(h2.rst_stream(stream_id), code=h2.PROTOCOL_ERROR)
 
@@ -122,8 +122,8 @@ def test_6_4_a_reset_has_four_octets(size: int) -> None:
     opened().breaks(frame, code=h2.FRAME_SIZE_ERROR)
 
 
-def test_6_4_a_reset_ends_the_stream_and_what_waits_on_it() -> None:
-    """After the peer's RST_STREAM nothing more is sent on the stream, and its owner is told."""
+def test_6_4_a_reset_ends_the_stream_and_discards_its_queue() -> None:
+    """After the peer's RST_STREAM nothing more is sent on the stream; the handler is notified."""
     talk = Conversation()
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)), h2.headers(1, end_stream=True))
     talk.answer(1, b"waits for a window")
@@ -159,8 +159,8 @@ def test_6_5_2_enable_push_is_0_or_1(value: int) -> None:
 
 
 @pytest.mark.parametrize("value", [0, 1])
-def test_6_5_2_enable_push_of_a_client_is_taken(value: int) -> None:
-    """A client may say either value of SETTINGS_ENABLE_PUSH; nothing is ever pushed."""
+def test_6_5_2_enable_push_of_a_client_is_accepted(value: int) -> None:
+    """A client may send either value of SETTINGS_ENABLE_PUSH; nothing is ever pushed."""
     talk = Conversation()
     talk.say(h2.settings((h2.ENABLE_PUSH, value)), h2.headers(1, end_stream=True))
     assert all(one.kind != h2.PUSH_PROMISE for one in talk.answer(1))
@@ -168,7 +168,7 @@ def test_6_5_2_enable_push_of_a_client_is_taken(value: int) -> None:
 
 
 def test_6_5_2_a_server_does_not_enable_push() -> None:
-    """A server leaves SETTINGS_ENABLE_PUSH out, or says 0."""
+    """A server omits SETTINGS_ENABLE_PUSH, or sends 0."""
     said = dict(Conversation(opened=False).hear()[0].settings)
     assert said.get(h2.ENABLE_PUSH, 0) == 0
 
@@ -187,22 +187,22 @@ def test_6_5_2_max_frame_size_is_bounded(value: int) -> None:
 
 
 def test_6_5_2_own_values_are_in_range() -> None:
-    """What the server announces keeps to the same bounds."""
+    """The server's own settings are within the same bounds."""
     said = dict(Conversation(opened=False).hear()[0].settings)
     assert said.get(h2.INITIAL_WINDOW_SIZE, 0) <= h2.LARGEST_WINDOW
     assert h2.DEFAULT_FRAME <= said.get(h2.MAX_FRAME_SIZE, h2.DEFAULT_FRAME) < 2**24
 
 
 def test_6_5_2_unknown_settings_are_ignored() -> None:
-    """A setting with an unknown identifier is ignored, the others in the frame count."""
+    """A setting with an unknown identifier is ignored, and the others in the frame apply."""
     talk = Conversation()
     talk.say(h2.settings((0x1234, 7), (h2.INITIAL_WINDOW_SIZE, 3), (0, 0)))
     talk.say(h2.headers(1, end_stream=True))
     assert [one.payload for one in talk.answer(1) if one.kind == h2.DATA] == [b"ans"]
 
 
-def test_6_5_3_values_count_in_their_order() -> None:
-    """Of a setting given twice in a frame the last value counts."""
+def test_6_5_3_values_apply_in_order() -> None:
+    """If a frame has a setting twice, the last value applies."""
     talk = Conversation()
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 100), (h2.INITIAL_WINDOW_SIZE, 2)))
     talk.say(h2.headers(1, end_stream=True))
@@ -210,7 +210,7 @@ def test_6_5_3_values_count_in_their_order() -> None:
 
 
 def test_6_5_3_settings_are_acknowledged_at_once() -> None:
-    """Each SETTINGS frame is answered by one with ACK, after its values count."""
+    """Each SETTINGS frame is acknowledged after its values are applied."""
     talk = Conversation()
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)), h2.headers(1, end_stream=True))
     talk.answer(1, b"waits")
@@ -222,25 +222,25 @@ def test_6_5_3_settings_are_acknowledged_at_once() -> None:
 
 
 def test_6_5_3_an_acknowledgement_is_not_acknowledged() -> None:
-    """SETTINGS with ACK need no answer."""
+    """SETTINGS with ACK get no response."""
     assert Conversation().say(h2.settings(ack=True)) == []
 
 
-def test_6_6_clients_can_not_push() -> None:
+def test_6_6_clients_cannot_push() -> None:
     """PUSH_PROMISE of a client is a connection error PROTOCOL_ERROR."""
     promise = h2.frame(h2.PUSH_PROMISE, h2.END_HEADERS, 1, h2.u32(2) + h2.block(h2.REQUEST))
     opened().breaks(promise, code=h2.PROTOCOL_ERROR)
 
 
 @pytest.mark.parametrize("payload", [bytes(8), b"\xff" * 8, b"ABCDEFGH"])
-def test_6_7_a_ping_is_answered_with_its_payload(payload: bytes) -> None:
+def test_6_7_a_ping_is_acknowledged_with_its_payload(payload: bytes) -> None:
     """PING is answered by PING with ACK and the same eight octets."""
     heard = Conversation().say(h2.ping(payload))
     assert heard == [h2.Frame(h2.PING, h2.ACK, 0, payload)]
 
 
-def test_6_7_the_answer_to_a_ping_is_not_answered() -> None:
-    """PING with ACK is not answered; whoever asked is told."""
+def test_6_7_a_ping_ack_is_not_acknowledged() -> None:
+    """PING with ACK gets no response, and the event handler is notified."""
     talk = Conversation()
     talk.connection.ping(b"question")
     assert talk.hear() == [h2.Frame(h2.PING, 0, 0, b"question")]
@@ -267,7 +267,7 @@ def test_6_8_goaway_belongs_to_the_connection() -> None:
 
 
 def test_6_8_a_client_that_goes_away_is_served_to_the_end() -> None:
-    """After the client's GOAWAY its streams are still answered."""
+    """After the client's GOAWAY, its open streams are still served."""
     talk = Conversation()
     talk.say(h2.headers(1, end_stream=True), h2.goaway())
     assert [one.payload for one in talk.answer(1) if one.kind == h2.DATA] == [b"answer"]

@@ -1,4 +1,4 @@
-"""RFC 9113 section 6.9: flow control. One test a rule."""
+"""RFC 9113 section 6.9: flow control. One test per rule."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.kit import raw_h2 as h2
 
 
 def requested(*stream_ids: int, window: int | None = None) -> Conversation:
-    """Streams have sent whole requests; ``window`` is the peer's initial window."""
+    """Return a connection with complete requests; ``window`` is the peer's initial window."""
     talk = Conversation()
     if window is not None:
         talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, window)))
@@ -51,7 +51,7 @@ def test_6_9_the_reserved_bit_of_an_increment_is_ignored() -> None:
 
 
 def test_6_9_only_data_is_subject_to_flow_control() -> None:
-    """Everything but DATA is sent while the windows are shut."""
+    """All frames except DATA are sent even while the windows are closed."""
     talk = requested(1, 3, window=0)
     encode = talk.connection.encoder.encode
     talk.connection.headers(talk.stream(1), encode([(b":status", b"200")]), end=False)
@@ -62,7 +62,7 @@ def test_6_9_only_data_is_subject_to_flow_control() -> None:
 
 
 def test_6_9_every_data_frame_counts_even_one_in_error() -> None:
-    """DATA of a stream that is at fault takes from the connection's window all the same."""
+    """DATA that causes a stream error still counts against the connection's window."""
     talk = Conversation(H2Limits(connection_window_bytes=h2.DEFAULT_WINDOW))
     talk.say(h2.headers(1, end_stream=True))
     heard = talk.say(h2.data(1, bytes(h2.DEFAULT_FRAME)))
@@ -120,8 +120,8 @@ def test_6_9_1_more_data_than_our_stream_window_is_an_error() -> None:
     talk.resets(1, h2.data(1, bytes(h2.DEFAULT_FRAME)), code=h2.FLOW_CONTROL_ERROR)
 
 
-def test_6_9_1_what_is_consumed_is_given_back() -> None:
-    """A window is opened again as its bytes are consumed, so that a body of any size comes."""
+def test_6_9_1_consumed_data_replenishes_the_window() -> None:
+    """A window reopens as its bytes are consumed, so a body of any size can arrive."""
     talk = Conversation(H2Limits(stream_window_bytes=65_536, connection_window_bytes=65_536))
     talk.say(h2.headers(1))
     window, sent = 65_536, 0
@@ -136,8 +136,8 @@ def test_6_9_1_what_is_consumed_is_given_back() -> None:
     assert len(talk.body_of(1)) == sent == 100 * h2.DEFAULT_FRAME
 
 
-def test_6_9_1_what_is_not_consumed_is_not_given_back() -> None:
-    """A handler that does not read shuts its stream's window, and no other's."""
+def test_6_9_1_unconsumed_data_does_not_replenish_the_window() -> None:
+    """A handler that does not read closes its own stream's window, and no other."""
     talk = Conversation()
     talk.say(h2.headers(1), h2.headers(3))
     size = talk.limits.stream_window_bytes
@@ -150,13 +150,13 @@ def test_6_9_1_what_is_not_consumed_is_not_given_back() -> None:
 
 
 def test_6_9_2_the_first_windows_are_65535() -> None:
-    """Until the peer says otherwise its windows are of 65,535 octets."""
+    """The peer's windows are 65,535 octets until it changes them."""
     talk = requested(1)
     assert len(data_of(talk.answer(1, bytes(100_000)), 1)) == 65_535
 
 
 def test_6_9_2_a_new_initial_window_changes_every_stream() -> None:
-    """A change of SETTINGS_INITIAL_WINDOW_SIZE moves the windows of open streams by the step."""
+    """A change of SETTINGS_INITIAL_WINDOW_SIZE adjusts open streams' windows by the difference."""
     talk = requested(1, 3, window=2)
     assert data_of(talk.answer(1), 1) == b"an"
     assert data_of(talk.answer(3), 3) == b"an"
@@ -165,7 +165,7 @@ def test_6_9_2_a_new_initial_window_changes_every_stream() -> None:
 
 
 def test_6_9_2_a_window_can_become_negative() -> None:
-    """A negative window is kept account of: nothing is sent until it is positive again."""
+    """A negative window is tracked, and nothing is sent until it is positive again."""
     talk = requested(1, window=4)
     assert data_of(talk.answer(1), 1) == b"answ"
     assert data_of(talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 1))), 1) == b""
@@ -188,7 +188,7 @@ def test_6_9_2_a_change_that_makes_a_window_too_large_ends_the_connection() -> N
     talk.breaks(larger, code=h2.FLOW_CONTROL_ERROR)
 
 
-def test_6_9_3_data_within_our_announced_window_is_taken_before_the_acknowledgement() -> None:
+def test_6_9_3_data_within_our_announced_window_is_accepted_before_the_ack() -> None:
     """A stream's first window is what the first SETTINGS announce, acknowledged or not."""
     talk = Conversation()
     talk.say(h2.headers(1))

@@ -1,4 +1,4 @@
-"""RFC 9113 section 8: requests and responses, their fields. One test a rule."""
+"""RFC 9113 section 8: requests, responses and their header fields. One test per rule."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ def test_8_1_trailers_wait_for_the_data_before_them() -> None:
     assert kinds == [h2.HEADERS, h2.DATA, h2.DATA, h2.HEADERS]
 
 
-def test_8_1_an_early_answer_stops_the_request_without_error() -> None:
-    """After a whole answer to half a request RST_STREAM says NO_ERROR, after END_STREAM."""
+def test_8_1_an_early_response_stops_the_request_without_error() -> None:
+    """A complete response to an incomplete request is followed by RST_STREAM with NO_ERROR."""
     talk = Conversation()
     talk.say(h2.headers(1))
     sent = talk.answer(1, b"no")
@@ -73,7 +73,7 @@ def test_8_1_an_early_answer_stops_the_request_without_error() -> None:
 
 
 @pytest.mark.parametrize("length", [b"3", b"5", b"0"])
-def test_8_1_1_content_length_is_the_bodys(length: bytes) -> None:
+def test_8_1_1_content_length_must_match_the_body(length: bytes) -> None:
     """A body that differs from content-length makes the request malformed."""
     talk = Conversation()
     talk.say(h2.headers(1, with_field(b"content-length", length)), h2.data(1, b"bo"))
@@ -141,7 +141,7 @@ def test_8_2_1_values_have_no_blanks_around_them(value: bytes) -> None:
 
 
 @pytest.mark.parametrize("value", [b"", b"a b", b"a\tb", b"\xff\x80", b"\x01", b"a,b;c"])
-def test_8_2_1_other_values_are_taken(value: bytes) -> None:
+def test_8_2_1_other_values_are_accepted(value: bytes) -> None:
     """No other value is malformed for its octets."""
     talk = Conversation()
     talk.say(h2.headers(1, with_field(b"x-any", value), end_stream=True))
@@ -158,13 +158,13 @@ def test_8_2_2_connection_specific_fields_are_malformed(name: bytes) -> None:
 
 
 @pytest.mark.parametrize("value", [b"gzip", b"trailers, deflate", b"", b"trailers;q=0.5"])
-def test_8_2_2_te_says_trailers_only(value: bytes) -> None:
+def test_8_2_2_te_may_only_be_trailers(value: bytes) -> None:
     """TE with another value than trailers makes a request malformed."""
     Conversation().malformed([*h2.REQUEST[:5], (b"te", value)])
 
 
-def test_8_2_3_cookies_in_pieces_keep_their_order() -> None:
-    """Several cookie fields reach the owner as they came, in order, to be joined there."""
+def test_8_2_3_split_cookies_keep_their_order() -> None:
+    """Several cookie fields reach the handler unchanged and in order, to be joined there."""
     talk = Conversation()
     pieces = [(b"cookie", b"a=1"), (b"cookie", b"b=2")]
     talk.say(h2.headers(1, [*h2.REQUEST, *pieces], end_stream=True))
@@ -194,7 +194,7 @@ def test_8_3_trailers_have_no_pseudo_header_fields(name: bytes) -> None:
 
 @pytest.mark.parametrize("fields", [[(b"Upper", b"x")], [(b"connection", b"x")], [(b"x", b" y")]])
 def test_8_2_1_trailers_are_checked_like_other_fields(fields: list[tuple[bytes, bytes]]) -> None:
-    """What is malformed in a head is malformed in trailers."""
+    """A field that is malformed in headers is also malformed in trailers."""
     talk = Conversation()
     talk.say(h2.headers(1))
     talk.resets(1, h2.headers(1, fields, end_stream=True), code=h2.PROTOCOL_ERROR)
@@ -208,20 +208,20 @@ def test_8_3_pseudo_header_fields_are_not_repeated(name: bytes) -> None:
 
 @pytest.mark.parametrize("name", ["method", "scheme", "path"])
 @pytest.mark.parametrize("value", [None, b""])
-def test_8_3_1_method_scheme_and_path_are_there(name: str, value: bytes | None) -> None:
+def test_8_3_1_method_scheme_and_path_are_required(name: str, value: bytes | None) -> None:
     """A request without :method, :scheme or :path, or with an empty one, is malformed."""
     Conversation().malformed(request(**{name: value}))
 
 
 def test_8_3_1_authority_may_be_missing() -> None:
-    """A request without :authority is a request."""
+    """A request without :authority is valid."""
     talk = Conversation()
     talk.say(h2.headers(1, request(authority=None), end_stream=True))
     assert talk.seen.requests[0].head.authority == b""
 
 
-def test_8_3_1_options_may_ask_for_everything() -> None:
-    """The path of OPTIONS may be an asterisk, which other methods can not ask for."""
+def test_8_3_1_options_may_have_an_asterisk_as_its_path() -> None:
+    """The path may be an asterisk for OPTIONS, but not for other methods."""
     talk = Conversation()
     talk.say(h2.headers(1, request(method=b"OPTIONS", path=b"*"), end_stream=True))
     assert talk.seen.requests[0].head.path == b"*"
@@ -241,7 +241,7 @@ def test_8_3_2_a_response_begins_with_its_status(head: str) -> None:
 
 
 def test_8_4_nothing_is_pushed() -> None:
-    """A server is not obliged to push: even even-numbered streams never appear."""
+    """The server never pushes, so even-numbered streams never appear."""
     talk = Conversation()
     talk.say(h2.settings((h2.ENABLE_PUSH, 1)), h2.headers(1, end_stream=True))
     assert {one.stream_id for one in talk.answer(1)} == {1}
@@ -254,7 +254,7 @@ def test_8_5_connect_has_neither_scheme_nor_path(changes: dict[str, bytes | None
     Conversation().malformed(request(**{**parts, **changes}))
 
 
-def test_8_7_a_refused_stream_was_not_looked_at() -> None:
+def test_8_7_a_refused_stream_was_not_processed() -> None:
     """REFUSED_STREAM and a lower last stream in GOAWAY promise that nothing was done."""
     talk = Conversation()
     talk.connection.leave()

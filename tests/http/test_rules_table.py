@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.http.rules_table import rules
 
-# Sections of RFC 9113 that put MUSTs to a server.
+# The sections of RFC 9113 that have MUST requirements for servers.
 SECTIONS = {
     *("3.4", "4.1", "4.2", "4.3", "4.3.1", "5.1", "5.1.1", "5.1.2", "5.2.1", "5.4.1", "5.4.2"),
     *("5.5", "6.1", "6.2", "6.3", "6.4", "6.5", "6.5.2", "6.5.3", "6.6", "6.7", "6.8", "6.9"),

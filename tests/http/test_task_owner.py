@@ -1,4 +1,4 @@
-"""Who is told after answers were given, whatever becomes of the others."""
+"""``TaskOwner`` delivers every resolved promise, even if other callbacks fail."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dqlite_py.http.owner import TaskOwner
 from dqlite_py.loop.answers import Answer
 
 
-def test_who_gives_an_answer_can_have_it_told_at_once_but_not_while_others_are_told() -> None:
+def test_a_producer_can_flush_callbacks_except_during_a_delivery() -> None:
     told: list[str] = []
 
     async def main() -> None:
@@ -36,7 +36,7 @@ def test_who_gives_an_answer_can_have_it_told_at_once_but_not_while_others_are_t
     assert told == ["first", "second"]
 
 
-def test_a_connection_that_fails_keeps_nobody_elses_answers_back() -> None:
+def test_a_failing_connection_does_not_block_the_responses_of_others() -> None:
     failures: list[BaseException] = []
     flushed: list[str] = []
 

@@ -1,4 +1,4 @@
-"""Connections that carry SQL yield to all others: in places, in memory and on the event loop."""
+"""Connections that carry SQL yield to all others: in slots, in memory and on the event loop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.kit.loop import run_virtual
 
 
 class Busy:
-    """A connection with a request under way."""
+    """A connection with a request in progress."""
 
     asked = True
     idle_since_s: float | None = None
@@ -40,7 +40,7 @@ def test_a_flood_from_the_same_address_displaces_only_its_own_tenant() -> None:
     assert sum(one.ending is None for one in flood) == 6
 
 
-def test_tenants_make_room_when_the_server_is_full() -> None:
+def test_tenants_are_evicted_when_the_server_is_full() -> None:
     connections = Connections(ConnectionLimits(connections=10), print)
     flood = [Busy(connections, "ann", f"host{number}") for number in range(10)]
     flood[3].idle_since_s = 1.0
@@ -90,7 +90,7 @@ class Upload:
         self._budget.take(-10, self)
 
 
-def test_incomplete_requests_of_tenants_give_way_first() -> None:
+def test_incomplete_requests_of_tenants_are_evicted_first() -> None:
     budget = Budget(50)
     put = Upload(budget, None)
     flood = [Upload(budget, "ann") for _ in range(20)]

@@ -1,4 +1,4 @@
-"""Which HTTP/1.1 requests are read without h11, and that nobody can tell."""
+"""The HTTP/1.1 fast path: which requests take it, and that clients see no difference."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def read(data: bytes) -> tuple[WebRequest, int] | None:
     return None if isinstance(found, int) else found
 
 
-def test_a_plain_request_is_read_whole() -> None:
+def test_a_simple_request_takes_the_fast_path() -> None:
     found = read(POST + GET)
     assert found is not None
     request, size_bytes = found
@@ -58,11 +58,11 @@ def test_a_plain_request_is_read_whole() -> None:
         POST.replace(b"POST", b"PUT"),
     ],
 )
-def test_whatever_else_comes_is_h11s(odd: bytes) -> None:
+def test_all_other_requests_go_to_h11(odd: bytes) -> None:
     assert read(odd) is None
 
 
-def test_both_ways_answer_alike_on_one_connection() -> None:
+def test_both_paths_respond_alike_on_one_connection() -> None:
     async def echo(request: WebRequest, response: WebResponse) -> None:
         body = await request.read(100)
         body_bytes = len(body) if "exact" in request.query else None
@@ -79,7 +79,7 @@ def test_both_ways_answer_alike_on_one_connection() -> None:
 
     async def scenario(site: Site) -> None:
         await site.send(b"".join(asked), *asked, *asked[::-1])
-        for cut in (len(POST) - 3, len(POST) - 1):  # the body comes behind its header
+        for cut in (len(POST) - 3, len(POST) - 1):  # the body arrives after its header
             await site.send(POST[:cut], POST[cut:])
             await asyncio.sleep(1)  # by then h11 has it
             await site.send(POST[:cut])
@@ -97,7 +97,7 @@ def test_both_ways_answer_alike_on_one_connection() -> None:
     assert (len(site.requests), site.statuses) == (19, [200] * 19)
 
 
-def test_a_header_can_not_become_two() -> None:
+def test_a_header_value_cannot_inject_another_header() -> None:
     class Nowhere:
         async def write(self, data: bytes) -> None:
             raise AssertionError(data)
