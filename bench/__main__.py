@@ -6,6 +6,7 @@
 ``python -m bench transfers``: move a gigabyte in and out, and see how long others wait.
 ``python -m bench rewind``: measure point-in-time recovery of a gigabyte from a bucket.
 ``python -m bench links``: measure puts with members apart, and with 1 to 7 of them.
+``python -m bench fast-paths``: measure how much CPU time each fast path saves.
 ``python -m bench calls``: count the calls of the product's functions from a request to its answer.
 """
 
@@ -23,9 +24,10 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
-from bench import growth, links, over_http, products, rewind, sql, transfers
+from bench import fast_paths, growth, links, over_http, products, rewind, sql, transfers
 from bench.calls import REPETITIONS, measured
 from bench.failures import CannotMeasure
+from bench.fast_path_switch import PATCHES
 from bench.plots import can_plot, write_plots
 from bench.profiling import Load, profiled
 from bench.pysyncobj_peer import measure as measure_pysyncobj
@@ -169,6 +171,9 @@ def write_report(results: Result, folder: Path) -> None:
     elif "links" in results:
         stem += "-links"
         text = links.markdown(results)
+    elif "fast_paths" in results:
+        stem += "-fast-paths"
+        text = fast_paths.markdown(results)
     elif "growth" in results:
         stem += "-growth"
         text = growth.markdown(results)
@@ -287,6 +292,17 @@ def run_links(arguments: argparse.Namespace) -> int:
     return 1 if results["failed"] else 0
 
 
+def run_fast_paths(arguments: argparse.Namespace) -> int:
+    results = heading(f"one server, {arguments.rounds} rounds")
+    names = arguments.only or list(PATCHES)
+    work = partial(fast_paths.measure, names, arguments.rounds, arguments.scale, results, say)
+    try:
+        guarded("fast paths", "workloads", results, work)
+    finally:
+        write_report(results, arguments.out)
+    return 1 if results["failed"] else 0
+
+
 def report(arguments: argparse.Namespace) -> int:
     write_report(json.loads(arguments.file.read_text()), arguments.out)
     return 0
@@ -348,6 +364,14 @@ def rewind_arguments(it: argparse.ArgumentParser, results: Path) -> None:
     it.add_argument("--out", type=Path, default=results)
 
 
+def fast_path_arguments(it: argparse.ArgumentParser, results: Path) -> None:
+    it.set_defaults(command=run_fast_paths)
+    it.add_argument("--only", nargs="+", choices=list(PATCHES), help="fast paths to measure")
+    it.add_argument("--rounds", type=int, default=21)
+    it.add_argument("--scale", type=float, default=1.0, help="factor on the requests per sample")
+    it.add_argument("--out", type=Path, default=results)
+
+
 def parser() -> argparse.ArgumentParser:
     top = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     commands = top.add_subparsers(required=True)
@@ -378,6 +402,7 @@ def parser() -> argparse.ArgumentParser:
     it.add_argument("--rounds", type=int, default=3)
     it.add_argument("--seconds", type=float, default=1.0, help="each load")
     it.add_argument("--out", type=Path, default=results)
+    fast_path_arguments(commands.add_parser("fast-paths", help="measure each fast path"), results)
     it = commands.add_parser("report", help="write the report of a run again from its JSON")
     it.set_defaults(command=report)
     it.add_argument("file", type=Path)

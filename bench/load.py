@@ -125,6 +125,11 @@ class Connection(asyncio.Protocol):
         self.errors = 0
         self.lost = asyncio.get_running_loop().create_future()
 
+    @property
+    def in_flight(self) -> int:
+        """The number of calls that await a response, or capacity in the send window."""
+        return len(self._started) + (0 if self.stopping else self._owed)
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast("asyncio.Transport", transport)  # uvloop's is no subclass of it
         self._transport = transport

@@ -1,0 +1,144 @@
+"""Switches that turn off the product's fast paths by patching, for ``bench.fast_paths``.
+
+``python -m bench.fast_path_switch SOCKET server ...`` runs a normal server, plus a thread that
+accepts switch requests on a Unix socket. The product has no flags for this.
+"""
+
+# ruff: noqa: SLF001 (it patches the product's internals)
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, suppress
+from multiprocessing.connection import Listener
+from threading import Thread
+from typing import Any, NamedTuple
+from unittest import mock
+
+from dqlite_py import inserts
+from dqlite_py.api import rqlite
+from dqlite_py.auth.state import Caller
+from dqlite_py.cli.main import main
+from dqlite_py.client import session
+from dqlite_py.http.h1 import Http1Protocol
+from dqlite_py.http.h2_protocol import H2Protocol
+from dqlite_py.kv import compactor, plain_rows, ranges, service, store, validation
+from dqlite_py.kv.service import KvService
+from dqlite_py.pb import kv_pb2, rpc_pb2
+from dqlite_py.sql.short import ShortQueries
+from dqlite_py.watch import history
+
+
+class Patch(NamedTuple):
+    """A function of a module or class, and a replacement that forces the general path."""
+
+    owner: object
+    function: Callable[..., Any]
+    replacement: Callable[..., Any]
+
+
+def _decline(*_: object, **__: object) -> None:
+    return None
+
+
+async def _decline_async(*_: object) -> None:
+    return None
+
+
+async def _general_write(run: Any, *_: object) -> Any:
+    return run
+
+
+def _general_range(request: Any, view: Any) -> Any:
+    response, rows = ranges._answer(request, view)
+    response.kvs.extend(map(store.key_value, rows))
+    return response
+
+
+def _encode_with_protobuf(
+    key: bytes, created: int, modified: int, version: int, lease: int, value: bytes
+) -> bytes:
+    return kv_pb2.KeyValue(
+        key=key,
+        create_revision=created,
+        mod_revision=modified,
+        version=version,
+        value=value,
+        lease=lease,
+    ).SerializeToString()
+
+
+def _unbatched_range(
+    self: KvService, request: rpc_pb2.RangeRequest, caller: Caller | None = None
+) -> Awaitable[rpc_pb2.RangeResponse]:
+    validation.check_range(request)
+    return self._range(request, caller, None if request.serializable else self._replica.barrier())
+
+
+PATCHES = {
+    "http1": Patch(Http1Protocol, Http1Protocol._whole, _decline_async),
+    "grpc": Patch(H2Protocol, H2Protocol._answers_at_once, _decline),
+    "inline-query": Patch(ShortQueries, ShortQueries.takes, _decline),
+    # The driver does not cache a query that depends on the connection's state.
+    "query-cache": Patch(session, session.asks_connection, lambda _sql: True),
+    "merged-inserts": Patch(inserts, inserts.merged, iter),
+    "point-reads": Patch(KvService, KvService.range, _unbatched_range),
+    "compare-and-put": Patch(service, service.as_update, _decline),
+    "bulk-range": Patch(plain_rows, plain_rows.encode, _decline),
+    "bulk-hash": Patch(plain_rows, plain_rows.changes, _decline),
+    "bulk-events": Patch(plain_rows, plain_rows.events, _decline),
+    "index-scan": Patch(compactor, compactor.has_scattered, _decline),
+    "single-write": Patch(rqlite, rqlite.write_one, _general_write),
+    "single-key": Patch(ranges, ranges.execute, _general_range),
+    "key-value-encoding": Patch(history, history.pair, _encode_with_protobuf),
+}
+
+
+class Switch:
+    """Keeps at most one fast path of this process turned off."""
+
+    def __init__(self) -> None:
+        self._patched = ExitStack()
+        self._was_reached = False
+
+    def disable(self, name: str | None, traces: bool = False) -> None:
+        """Turn the fast path ``name`` off and all others on.
+
+        With ``traces``, calls of the replacement are recorded for ``was_reached``. That costs time.
+        """
+        self._patched.close()
+        self._was_reached = False
+        if name is None:
+            return
+        owner, function, replacement = PATCHES[name]
+
+        def traced(*arguments: Any, **keywords: Any) -> Any:
+            self._was_reached = True
+            return replacement(*arguments, **keywords)
+
+        patch = mock.patch.object(owner, function.__name__, traced if traces else replacement)
+        self._patched.enter_context(patch)
+
+    def was_reached(self) -> bool:
+        """Return whether the replacement was called since ``disable`` started tracing."""
+        return self._was_reached
+
+    def cpu_s(self) -> float:
+        """Return the CPU time of this process, which is more precise than the ticks in /proc."""
+        return time.process_time()
+
+
+def _serve(listener: Listener) -> None:
+    """Call the methods of a ``Switch`` for one client, until it disconnects."""
+    switch = Switch()
+    with listener, listener.accept() as connection, suppress(EOFError):
+        while True:
+            method, arguments = connection.recv()
+            connection.send(getattr(switch, method)(*arguments))
+
+
+if __name__ == "__main__":
+    Thread(target=_serve, args=(Listener(sys.argv.pop(1)),), daemon=True).start()
+    sys.exit(main())
