@@ -1,8 +1,8 @@
-"""A black-box tester: real servers, injected faults, recorded histories, strict checkers."""
+"""A black-box tester that runs real servers, injects faults, and checks the recorded histories."""
 
 from __future__ import annotations
 
 import os
 
-# Connections to killed servers end without a goodbye, and gRPC would print a line for each.
+# Killed servers close their connections abruptly, and gRPC would log a line for each one.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")

@@ -1,4 +1,4 @@
-"""The command line: run one pair, a matrix of pairs, the controls; remove what dead runs left."""
+"""The command line of the tester: single runs, the matrix, the controls, and cleanup."""
 
 from __future__ import annotations
 

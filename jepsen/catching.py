@@ -1,4 +1,4 @@
-"""How fast the builds with deliberate faults are caught."""
+"""Runs the controls (servers with deliberate faults) and measures how soon each is detected."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SECOND_NS = 1_000_000_000
 
 @dataclass(frozen=True)
 class Row:
-    """What became of one control; ``seconds`` is when the evidence was complete."""
+    """The result of one control. ``seconds`` is when the history first proved a violation."""
 
     control: Control
     verdict: str
@@ -25,12 +25,12 @@ class Row:
 
     @property
     def caught(self) -> bool:
-        """Whether a checker named a violation."""
+        """Whether a checker reported a violation."""
         return self.verdict == "violation"
 
 
 def find(control: Control, time_limit_s: float, seed: int, say: Callable[[str], None]) -> Row:
-    """Run the pair that must find a fault, and say when the history had the proof."""
+    """Run the workload and nemesis of a control, and return whether and when it was detected."""
     say(f"{control.name}: {control.workload} under {control.nemesis}")
     outcome = execute(
         Options(
@@ -64,7 +64,7 @@ def _first(outcome: dict[str, Any]) -> tuple[str, float | None]:
 
 
 def table(rows: Iterable[Row]) -> str:
-    """Return the table of faults in Markdown."""
+    """Return the results of the controls as a Markdown table."""
     lines = [
         "| fault | workload | nemesis | caught as | seconds until found | operations |",
         "|---|---|---|---|---|---|",

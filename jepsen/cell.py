@@ -1,4 +1,4 @@
-"""One cell of a matrix in a process of its own, so that several can run at once."""
+"""Runs each cell of the matrix in its own process, so that several cells can run at once."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from typing import Any, Self
 from jepsen.run import CANNOT_RUN_EXIT, OUTCOME_FILE, REPOSITORY, Options
 
 PATIENCE_S = 300.0
-"""How much longer than its time limit a cell may take: start, recovery, closing reads, checks."""
+"""How long a cell may exceed its time limit, for startup, recovery, final reads and checking."""
 STOP_TIMEOUT_S = 30.0
 OUTPUT_FILE = "tester.log"
 TAIL_CHARACTERS = 2000
 
 
 class Stopped(Exception):
-    """The matrix was ended while the cell ran: it has no outcome, and is run by the next matrix."""
+    """The matrix was stopped while the cell ran. The cell has no outcome and will run next time."""
 
 
 class Cells:
-    """Runs cells as child processes, from any number of threads.
+    """Runs cells as child processes. It is safe to share between threads.
 
-    A context manager; its end terminates the children that still run and waits for them, so that
-    each removes its own servers, namespaces and mounts. Every child claims a ledger, and with it
-    addresses, names and folders that no other live run has.
+    On exit, this context manager terminates the remaining children and waits for them, so that each
+    can remove its own servers, namespaces and mounts. Every child claims a ledger, which gives it
+    addresses, names and directories that no other live run uses.
     """
 
     def __init__(self) -> None:
@@ -49,10 +49,10 @@ class Cells:
             _end(child)
 
     def run(self, options: Options, directory: Path) -> dict[str, Any]:
-        """Run one cell and return its outcome; that of a tester that broke is ``failed``.
+        """Run one cell and return its outcome. The verdict is ``failed`` if the tester crashed.
 
-        Whether a cell cannot run here is told by ``skipped``, the reason, instead of a verdict.
-        Raises Stopped.
+        If the cell cannot run on this machine, the outcome has the reason under ``skipped`` and no
+        verdict. Raises Stopped.
         """
         directory.mkdir(parents=True, exist_ok=True)
         (directory / OUTCOME_FILE).unlink(missing_ok=True)
@@ -85,7 +85,7 @@ class Cells:
                 stdout=log,
                 stderr=log,
                 cwd=REPOSITORY,
-                start_new_session=True,  # an interrupt from the terminal is for the matrix alone
+                start_new_session=True,  # only the matrix process should receive Ctrl-C
             )
             self._running.add(child)
             return child
@@ -109,7 +109,7 @@ def command(options: Options, directory: Path) -> list[str]:
 
 
 def outcome_of(options: Options, code: int, directory: Path, output: Path) -> dict[str, Any]:
-    """Return what a child that ended with ``code`` left in its directory and its output."""
+    """Return the outcome of a child that exited with ``code``, from its directory and its log."""
     found = directory / OUTCOME_FILE
     if found.exists():
         outcome: dict[str, Any] = json.loads(found.read_text())
@@ -122,7 +122,7 @@ def outcome_of(options: Options, code: int, directory: Path, output: Path) -> di
 
 
 def broken(options: Options, error: str) -> dict[str, Any]:
-    """Return the outcome of a cell whose tester did not come to its end."""
+    """Return the outcome of a cell whose tester crashed or timed out."""
     nothing: Mapping[str, Any] = {"total": 0, "ok": 0, "fail": 0, "info": 0, "by_kind": {}}
     return {
         "workload": options.workload,
@@ -138,7 +138,7 @@ def broken(options: Options, error: str) -> dict[str, Any]:
 
 
 def _end(child: subprocess.Popen[bytes]) -> None:
-    """Wait for a terminated child; kill it if it does not come to its end."""
+    """Wait for a terminated child, and kill it if it does not exit in time."""
     try:
         child.wait(STOP_TIMEOUT_S)
     except subprocess.TimeoutExpired:

@@ -1,7 +1,7 @@
-"""A thin synchronous client of the etcd v3 API and of SQL: one channel to one member, no retries.
+"""A thin blocking client for the etcd v3 and SQL APIs: one channel to one member, no retries.
 
-It never hides an outcome: an error becomes ``Refused`` with the status code's name and the
-server's text.
+The client never hides an outcome. Every error becomes ``RpcFailed``, with the name of the status
+code and the server's message.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CHANNEL_OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_retries", 0),
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 1_000),  # also the time to wait for a first answer
+    ("grpc.min_reconnect_backoff_ms", 1_000),  # also the timeout of a connection attempt
     ("grpc.max_reconnect_backoff_ms", 200),
 ]
 METHODS = {
@@ -42,14 +42,14 @@ METHODS = {
     for method in service.methods
     if not method.client_streaming and not method.server_streaming
 }
-"""Path and kind of answer of every call that has one of each, by the type of its request."""
+"""The path and response class of every unary method, by the type of its request."""
 UNKNOWN_OUTCOMES = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN"})
 NOBODY = "etcdserver: user name is empty"
 BAD_TOKEN = "etcdserver: invalid auth token"
 
 
 class Refused(Exception):
-    """The server, or the way to it, answered with an error."""
+    """A call failed with a gRPC status, from the server or from the transport."""
 
     def __init__(self, code: str, text: str) -> None:
         super().__init__(f"{code}: {text}")
@@ -58,23 +58,23 @@ class Refused(Exception):
 
     @property
     def outcome_unknown(self) -> bool:
-        """Whether a write may have happened, as far as the code tells."""
+        """Whether a write may have taken effect, judging by the status code."""
         return self.code in UNKNOWN_OUTCOMES
 
 
 @dataclass(frozen=True)
 class Login:
-    """A user and the password."""
+    """A user name and password."""
 
     name: str
     password: str
 
 
 class EtcdClient:
-    """Calls to the member at ``address`` (host:port); safe to share between threads.
+    """A client of the member at ``address`` (host:port). It is safe to share between threads.
 
-    With ``login`` it takes a token as soon as the server wants to know who asks, and asks again:
-    what was refused for that reason had no effect.
+    With ``login``, the client fetches a token when the server demands authentication, and then
+    repeats the request. This is safe because the refused request had no effect.
     """
 
     def __init__(
@@ -110,11 +110,11 @@ class EtcdClient:
         grpc.channel_ready_future(self._channel).result(timeout_s)
 
     def close(self) -> None:
-        """End all calls and close the connection."""
+        """Cancel all calls and close the connection."""
         self._channel.close()
 
     def call(self, request: Any, timeout_s: float = TIMEOUT_S, *, token: str = "") -> Any:
-        """Send a request, whose type says which method is meant; raises Refused for any error."""
+        """Call the method that the request's type belongs to. Raises RpcFailed on any error."""
         try:
             return self._send(request, timeout_s, token or self._token)
         except Refused as error:
@@ -124,7 +124,7 @@ class EtcdClient:
         return self._send(request, timeout_s, self._token)
 
     def log_in(self, login: Login, timeout_s: float = TIMEOUT_S) -> str:
-        """Return a new token; raises Refused."""
+        """Authenticate and return a new token. Raises RpcFailed."""
         request = rpc.AuthenticateRequest(name=login.name, password=login.password)
         return str(self._send(request, timeout_s, "").token)
 
@@ -146,7 +146,7 @@ class EtcdClient:
     def range(
         self, key: bytes, range_end: bytes = b"", *, timeout_s: float = TIMEOUT_S, **fields: Any
     ) -> Any:
-        """Read a key or an interval; ``fields`` are those of RangeRequest."""
+        """Read a key or a range of keys; ``fields`` are those of RangeRequest."""
         return self.call(rpc.RangeRequest(key=key, range_end=range_end, **fields), timeout_s)
 
     def prefix(self, prefix: bytes, **fields: Any) -> Any:
@@ -154,25 +154,25 @@ class EtcdClient:
         return self.range(prefix, prefix_end(prefix), **fields)
 
     def revision(self, *, serializable: bool = False, timeout_s: float = 2.0) -> int:
-        """Return the store's revision as a read sees it."""
+        """Return the revision of the store, as a read observes it."""
         answer = self.range(
             b"\0", b"\0", count_only=True, serializable=serializable, timeout_s=timeout_s
         )
         return int(answer.header.revision)
 
     def keep_alive(self, lease: int, timeout_s: float = TIMEOUT_S) -> Any:
-        """Renew a lease once on a stream of its own (TTL 0: it does not exist)."""
+        """Renew a lease once, on a new stream. A TTL of 0 in the response means no such lease."""
         path, answer = "/etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveResponse
         with self._stream(path, answer, timeout_s) as stream:
             stream.send(rpc.LeaseKeepAliveRequest(ID=lease))
             return next(stream)
 
     def watch(self, timeout_s: float | None = 60.0) -> Stream:
-        """Open a watch stream; send ``rpc.WatchRequest`` messages and iterate the answers."""
+        """Open a watch stream, which takes ``rpc.WatchRequest`` messages and yields responses."""
         return self._stream("/etcdserverpb.Watch/Watch", rpc.WatchResponse, timeout_s)
 
     def query(self, request: sql_pb2.QueryRequest, timeout_s: float = TIMEOUT_S) -> list[Any]:
-        """Return all pieces of the answer to a query in SQL; raises Refused."""
+        """Return all response messages of an SQL query. Raises RpcFailed."""
         stub = self._channel.unary_stream(
             "/dqlite.v1.SQL/Query",
             request_serializer=lambda message: message.SerializeToString(),
@@ -198,7 +198,7 @@ class EtcdClient:
         return Stream(lambda _requests, **options: stub(request, **options), timeout_s, self._token)
 
     def transact(self, timeout_s: float = TIMEOUT_S) -> Stream:
-        """Open the stream of one interactive transaction in SQL, which must end in time."""
+        """Open the stream of an interactive SQL transaction, limited to ``timeout_s``."""
         return self._stream("/dqlite.v1.SQL/Transact", sql_pb2.TransactResponse, timeout_s)
 
     def _stream(self, path: str, answer: Any, timeout_s: float | None) -> Stream:
@@ -211,7 +211,7 @@ class EtcdClient:
 
 
 class Stream:
-    """One bidirectional stream; a context manager that cancels it at the end."""
+    """A bidirectional gRPC stream. As a context manager, it cancels the stream on exit."""
 
     def __init__(self, stub: Any, timeout_s: float | None, token: str) -> None:
         self._requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -225,7 +225,7 @@ class Stream:
         self.cancel()
 
     def cancel(self) -> None:
-        """End the stream; a thread that waits for a response gets Refused."""
+        """Cancel the stream. A thread that is waiting for a response gets RpcFailed."""
         self._requests.put(None)
         self._call.cancel()
 
@@ -239,23 +239,23 @@ class Stream:
             raise translated(error) from None
 
     def send(self, request: Any) -> None:
-        """Send one message; returns at once."""
+        """Queue one message for sending, without blocking."""
         self._requests.put(request)
 
     def watch_key(self, key: bytes, range_end: bytes = b"", **fields: Any) -> Any:
-        """Create a watcher and return the answer that says so."""
+        """Create a watcher and return the response that confirms it."""
         create = rpc.WatchCreateRequest(key=key, range_end=range_end, **fields)
         self.send(rpc.WatchRequest(create_request=create))
         return next(self)
 
 
 def metadata(token: str) -> tuple[tuple[str, str], ...]:
-    """Return what tells a server who asks."""
+    """Return the gRPC metadata that carries an authentication token."""
     return (("token", token),) if token else ()
 
 
 def translated(error: grpc.RpcError) -> Refused:
-    """Return a gRPC error as ``Refused``."""
+    """Convert a gRPC error to ``RpcFailed``."""
     assert isinstance(error, grpc.Call)
     return Refused(error.code().name, error.details() or "")
 

@@ -1,10 +1,11 @@
-"""Builds of the server with a deliberate fault, which the right workload must catch.
+"""Controls: servers with a deliberate fault, which the matching workload must detect.
 
 ``python -m jepsen.controls FAULT server ...`` starts the server with one of its methods replaced.
-Product code has no switch for this: the replacement happens here, in the started process. This is
-the only module of the tester that knows the server's inside, because it makes it wrong. In the same
-way, and for the same reason, a server gets limits so low that a test can afford to exceed them:
-``python -m jepsen.controls small-parts,FAULT server ...``.
+The product has no switch for this; the method is patched here, in the new process. This is the only
+module of the tester that knows the server's internals.
+
+The same mechanism lowers size limits so that a test can afford to exceed them: ``python -m
+jepsen.controls small-parts,FAULT server ...``.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ MISSING_ENTRIES = 20
 
 @dataclass(frozen=True)
 class Control:
-    """A fault, what it is, and the pair that must find it."""
+    """A deliberate fault, its description, and the workload and nemesis that must detect it."""
 
     name: str
     meaning: str
@@ -47,7 +48,7 @@ def _class(module: str, name: str) -> Any:
 
 
 def _put(owner: Any, **methods: Any) -> None:
-    """Put others in the place of methods. Raises AttributeError if the product has them no more."""
+    """Replace attributes of ``owner``. Raises AttributeError if the product no longer has one."""
     for name, method in methods.items():
         getattr(owner, name)
         setattr(owner, name, method)
@@ -82,7 +83,7 @@ def _lost_unsynced_write() -> None:
     appends = itertools.count()
 
     def careless(self: Any, *arguments: Any) -> Any:
-        # The members' own joining stays durable, so that what is lost are clients' writes.
+        # The first appends, by which members join, stay durable. Only client writes are lost.
         appending.on = next(appends) > SYNCED_APPENDS
         try:
             return append(self, *arguments)
@@ -233,7 +234,7 @@ def _forgetful_reset() -> None:
             replace(entry, data=b"") if entry.kind is resets.EntryKind.NORMAL else entry
             for entry in resets._entries(storage, first, last)
         ]
-        _put(writer, _check=lambda *_: None)  # it refuses to write over what is committed
+        _put(writer, _check=lambda *_: None)  # the check refuses to overwrite committed entries
         storage.write((batch(emptied, storage.initial_state()[0]),))
         _put(writer, _check=check)
         storage.close()
@@ -279,7 +280,7 @@ PART_BYTES = 16 << 10
 
 
 def _small_parts() -> None:
-    """Let a transaction go in parts from 64 KiB of pages on, instead of 4 MiB."""
+    """Split transactions into parts above 64 KiB of pages instead of 4 MiB."""
     server: Any = importlib.import_module("dqlite_py.server.server")
     lowered = partial(
         server.ReplicaLimits,
@@ -301,11 +302,16 @@ CONTROLS = {
     control.name: control
     for control in (
         Control(
-            *("stale-reads", "linearizable reads ask nobody", "register", "partition-leader"),
+            *(
+                "stale-reads",
+                "linearizable reads skip the quorum check",
+                "register",
+                "partition-leader",
+            ),
             _stale_reads,
         ),
         Control(
-            *("early-answer", "writes are answered before they are committed"),
+            *("early-answer", "writes are acknowledged before they are committed"),
             *("set", "partition-leader"),
             _answer_before_commit,
         ),
@@ -324,19 +330,19 @@ CONTROLS = {
             _lease_kept,
         ),
         Control(
-            *("double-apply", "a write of unknown outcome is tried again by the server"),
+            *("double-apply", "the server retries writes of unknown outcome"),
             *("kv", "kill-one"),
             _double_apply,
-            # What is under way when the leader is killed decides, so there must be enough of it.
+            # The fault shows only in requests in flight when the leader dies, so many are needed.
             clients=36,
             rate_per_s=600.0,
         ),
         Control(
-            *("lock-for-all", "a lock is given to everybody who asks", "lock", "none"),
+            *("lock-for-all", "every lock request is granted at once", "lock", "none"),
             _lock_for_everybody,
         ),
         Control(
-            *("late-revocation", "members learn a second late of changed users and roles"),
+            *("late-revocation", "changes of users and roles take effect a second late"),
             *("auth", "none"),
             _late_revocation,
         ),
@@ -349,22 +355,22 @@ CONTROLS = {
             _forgotten_keys,
         ),
         Control(
-            *("early-commit", "transactions in SQL are answered before they are committed"),
+            *("early-commit", "SQL transactions are acknowledged before they are committed"),
             *("sql-append", "partition-leader"),
             _answer_before_commit,
         ),
         Control(
-            *("ignored-version", "writes that rest on a read happen though others have written"),
+            *("ignored-version", "conditional writes ignore the expected version"),
             *("sql-bank", "none"),
             _ignored_version,
         ),
         Control(
-            *("unguarded-reads", "under SERIALIZABLE others may have written what was read"),
+            *("unguarded-reads", "SERIALIZABLE does not validate reads"),
             *("driver-append", "none"),
             _unguarded_reads,
         ),
         Control(
-            *("unguarded-objects", "the same, of objects that are changed and written back"),
+            *("unguarded-objects", "SERIALIZABLE does not validate the reads of ORM objects"),
             *("alchemy-bank", "none"),
             _unguarded_reads,
         ),
@@ -379,7 +385,7 @@ CONTROLS = {
             _stale_feeds,
         ),
         Control(
-            *("early-snapshot", "a snapshot lacks the last entries that it is said to have"),
+            *("early-snapshot", "a snapshot lacks the last entries that its manifest claims"),
             *("prefix", "restore"),
             _early_snapshot,
         ),
@@ -411,7 +417,7 @@ CONTROLS = {
 
 
 def main() -> None:
-    """Start the server with all that the first argument names, separated by commas."""
+    """Apply the comma-separated patches in the first argument, then start the server."""
     for name in sys.argv.pop(1).split(","):
         (_small_parts if name == SMALL_PARTS else CONTROLS[name].install)()
     sys.exit(_class("dqlite_py.cli.main", "main")())

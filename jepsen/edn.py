@@ -1,4 +1,4 @@
-"""Histories as EDN, for the tools of Jepsen."""
+"""Writes histories as EDN, the format that Jepsen's own tools read."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from jepsen.history import NEMESIS, Event, MalformedHistory
 
 
 def write_edn(events: Iterable[Event], path: str) -> None:
-    """Write events as one EDN map a line, with the keywords that Jepsen's tools expect.
+    """Write one EDN map per event and line, with the keywords that Jepsen's tools expect.
 
     ``type``, ``f`` and the names of micro-operations become keywords, ``time_ns`` becomes
-    ``:time`` and the process of fault injection becomes ``:nemesis``.
+    ``:time``, and the nemesis process becomes ``:nemesis``.
     """
     with open(path, "w", encoding="utf-8") as out:
         for event in events:

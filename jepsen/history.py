@@ -1,11 +1,13 @@
-"""Histories: what clients asked, what they were told, and in which order.
+"""Histories: the requests that clients sent and the responses that they received, in order.
 
-A history is a list of events. A client records an ``invoke`` before it sends a request and one
-completion when it knows more: ``ok`` (it happened, and this is the answer), ``fail`` (it
-certainly did not happen) or ``info`` (nobody knows: it may take effect at any later time, or
-never). Indexes are given out by one writer in the order in which events were recorded, so
-``a.completion.index < b.invocation.index`` means that a had ended before b began; this is the
-only real-time order that checkers use. The schema of each workload is in jepsen/README.md.
+A history is a list of events. A client records ``invoke`` before it sends a request, and later one
+completion. ``ok`` means that the request took effect and carries the response. ``fail`` means that
+it certainly did not. ``info`` means that the outcome is unknown: the request may take effect at any
+later time, or never.
+
+A single writer numbers the events as they are recorded. So ``a.completion.index <
+b.invocation.index`` means that a completed before b began, and checkers use no other real-time
+order. jepsen/README.md has the schema of each workload.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ INFO = "info"
 TYPES = (INVOKE, OK, FAIL, INFO)
 
 NEMESIS = -1
-"""The process number of fault injection; its events are ``info`` and pair with nothing."""
+"""The process number of the nemesis. Its events have the type ``info`` and no invocation."""
 
 FLUSH_EVERY_EVENTS = 256
 NEVER = 1 << 62
@@ -34,7 +36,7 @@ NEVER = 1 << 62
 
 
 class MalformedHistory(ValueError):
-    """The history breaks its schema, so that nothing can be concluded from it."""
+    """The history violates its schema, so nothing can be concluded from it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,19 +94,19 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """An invocation and its completion; without one its outcome is unknown, as with ``info``."""
+    """An invocation and its completion. Without a completion, the outcome is unknown (``info``)."""
 
     invocation: Event
     completion: Event | None
 
     @property
     def type(self) -> str:
-        """``ok``, ``fail`` or ``info``."""
+        """The outcome: ``ok``, ``fail`` or ``info``."""
         return INFO if self.completion is None else self.completion.type
 
     @property
     def f(self) -> str:
-        """The name of what was asked."""
+        """The function that was invoked, such as ``read``. The name ``f`` is Jepsen's."""
         return self.invocation.f
 
     @property
@@ -119,7 +121,7 @@ class Operation:
 
     @property
     def node(self) -> str | None:
-        """The member that was asked, which the completion knows best."""
+        """The member that received the request. The completion's value takes precedence."""
         if self.completion is not None and self.completion.node is not None:
             return self.completion.node
         return self.invocation.node
@@ -136,14 +138,14 @@ class Operation:
 
     @property
     def extra(self) -> Mapping[str, Any]:
-        """What the completion adds, over what the invocation said."""
+        """The extra fields of the invocation, updated with those of the completion."""
         if self.completion is None:
             return self.invocation.extra
         return {**self.invocation.extra, **self.completion.extra}
 
     @property
     def revision(self) -> int | None:
-        """The store revision in the header of the answer, if the answer is known."""
+        """The store revision in the response header, or None if the operation did not succeed."""
         if self.completion is None or self.completion.type != OK:
             return None
         revision = self.completion.extra.get("revision")
@@ -163,7 +165,7 @@ class Operation:
 
     @property
     def is_ok(self) -> bool:
-        """Whether the answer is known."""
+        """Whether the operation succeeded and its response is known."""
         return self.type == OK
 
     @property
@@ -173,15 +175,15 @@ class Operation:
 
     @property
     def serializable(self) -> bool:
-        """Whether the client asked for a read that may be stale."""
+        """Whether the client requested a read that may be stale."""
         return bool(self.invocation.extra.get("serializable"))
 
 
 def pair(events: Iterable[Event]) -> list[Operation]:
-    """Match invocations with completions, in the order of invocation.
+    """Match invocations with completions, and return the operations in order of invocation.
 
-    Nemesis events are left out. Raises MalformedHistory if indexes do not rise, if a process
-    has two operations open, or if a completion has no invocation of the same ``f``.
+    Nemesis events are left out. Raises MalformedHistory if the indexes do not increase, if a
+    process has two open operations, or if a completion has no invocation with the same ``f``.
     """
     opened: dict[int, Event] = {}
     completions: dict[int, Event] = {}
@@ -207,11 +209,11 @@ def pair(events: Iterable[Event]) -> list[Operation]:
 
 
 class HistoryWriter:
-    """Appends events to a file of JSON lines; may be shared by threads.
+    """Appends events to a JSON Lines file. It is safe to share between threads.
 
-    Gives out indexes and times, so the order of calls is the order of the history. Lines reach
-    the operating system every few hundred events and the disk in ``close``. With ``keep`` the
-    events stay in ``events`` as well.
+    The writer assigns indexes and times, so the order of the calls is the order of the history. It
+    flushes every few hundred events and syncs the file in ``close``. With ``keep``, the events are
+    also stored in ``events``.
     """
 
     def __init__(
@@ -261,7 +263,7 @@ class HistoryWriter:
         return event
 
     def invoke(self, process: int, f: str, **fields: Any) -> Event:
-        """Record that a client is about to ask; call it before the first byte is sent."""
+        """Record an invocation. Call this before sending the first byte of the request."""
         return self.record(INVOKE, process, f, **fields)
 
     def complete(
@@ -271,18 +273,18 @@ class HistoryWriter:
         value: Any = None,
         **fields: Any,
     ) -> Event:
-        """Record what became of an invocation; ``type`` is ok, fail or info."""
+        """Record the completion of an invocation; ``type`` is ok, fail or info."""
         fields.setdefault("node", invocation.node)
         return self.record(
             type, invocation.process, invocation.f, key=invocation.key, value=value, **fields
         )
 
     def nemesis(self, f: str, nemesis: str, detail: Any = None) -> Event:
-        """Record fault injection: ``f`` is start, stop, or the name of an action."""
+        """Record a nemesis event; ``f`` is start, stop, or the name of an action."""
         return self.record(INFO, NEMESIS, f, value={"nemesis": nemesis, "detail": detail})
 
     def close(self) -> None:
-        """Write everything; the history is durable on return."""
+        """Flush, sync and close the file."""
         with self._lock:
             if self._file.closed:
                 return
@@ -320,12 +322,12 @@ def parse(lines: Iterable[str]) -> Iterator[Event]:
 
 
 def line(event: Event) -> str:
-    """Return an event as one line of JSON without its end."""
+    """Return an event as one line of JSON, without the newline."""
     return json.dumps(event.to_json(), separators=(",", ":"))
 
 
 def write_history(events: Iterable[Event], path: str) -> None:
-    """Write events as JSON lines; durable on return."""
+    """Write events to a JSON Lines file and sync it."""
     with open(path, "w", encoding="utf-8") as out:
         out.writelines(
             json.dumps(event.to_json(), separators=(",", ":")) + "\n" for event in events

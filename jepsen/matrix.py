@@ -1,4 +1,4 @@
-"""The matrix of workloads and nemeses: every pair that makes sense, resumable, with a table."""
+"""The matrix of all meaningful pairs of a workload and a nemesis. A matrix run can be resumed."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ SENSELESS = {
     ("rewind", "clock-jump"): "a majority of clocks may be wrong by the same amount",
     ("rewind", "clock-drift"): "a majority of clocks may be wrong by the same amount",
 }
-"""Pairs that are left out, and why; under TLS too."""
+"""The pairs that are left out, with or without TLS, and the reason for each."""
 PARALLEL = min(8, 2 * (os.cpu_count() or 1))
-"""Cells at a time: one with the default clients and rate keeps somewhat less than half a core."""
+"""How many cells run at once. With the default load, a cell uses almost half a CPU core."""
 CORE = tuple(
     (workload, nemesis)
     for workload, nemeses in {
@@ -71,12 +71,12 @@ CORE = tuple(
     }.items()
     for nemesis in nemeses
 )
-"""The pairs of the ten-minute run: every workload, and every nemesis."""
+"""The pairs of the ten-minute run. They include every workload and every nemesis."""
 
 
 @dataclass(frozen=True)
 class Cell:
-    """One pair of the matrix; ``reason`` says why it is left out."""
+    """One workload under one nemesis. ``reason`` is set if the pair is left out."""
 
     workload: str
     nemesis: str
@@ -84,18 +84,18 @@ class Cell:
 
     @property
     def name(self) -> str:
-        """The name of the cell's file."""
+        """The name of the cell's outcome file, without the suffix."""
         return f"{self.workload}.{self.nemesis}"
 
     def seed(self, of_matrix: int) -> int:
-        """Return the seed of the cell's run: cells of a matrix do not meet the same faults."""
+        """Derive the cell's seed from that of the matrix, so that cells get different faults."""
         return zlib.crc32(f"{of_matrix}.{self.name}".encode())
 
 
 def cells(
     workloads: Iterable[str] = (), nemeses: Iterable[str] = (), *, core: bool = False
 ) -> list[Cell]:
-    """Return all pairs, or those of some workloads and nemeses; or what CORE has of them."""
+    """Return the cells of the given workloads and nemeses (default: all), or only those in CORE."""
     asked_workloads = list(workloads) or all_workloads()
     pairs = [(w, n) for n in list(nemeses) or all_nemeses() for w in asked_workloads]
     if core:
@@ -104,7 +104,7 @@ def cells(
 
 
 def _against(workload: str, nemesis: str) -> str | None:
-    """Return why a pair is left out, if it is."""
+    """Return the reason why a pair is left out, or None."""
     needs = all_nemeses()[nemesis].needs
     if needs.certificates and not under_tls(workload):
         return NO_CERTIFICATES
@@ -117,11 +117,11 @@ def _against(workload: str, nemesis: str) -> str | None:
 
 @dataclass
 class Matrix:
-    """The cells of one product and commit: where their outcomes are, and which are to be run.
+    """Runs the cells for one product and commit, and stores their outcomes.
 
-    Each outcome is one JSON file in a folder named for the product and the commit. An outcome is
-    never replaced by that of a second try: with ``again_failed`` the cells that are not valid are
-    run once more, and the earlier outcome goes on being told of as ``earlier`` in the new one.
+    Each outcome is a JSON file in a directory named after the product and the commit. A retry never
+    hides an outcome: with ``again_failed``, the cells that are not valid run again, and the new
+    outcome lists the previous ones under ``earlier``.
     """
 
     options: Options
@@ -133,13 +133,13 @@ class Matrix:
 
     @property
     def folder(self) -> Path:
-        """Where the outcomes are."""
+        """The directory of the outcome files."""
         return results_directory() / "matrix" / f"{self.options.product}-{self.commit}"
 
     def run(self, chosen: Iterable[Cell]) -> list[dict[str, Any]]:
-        """Run the cells, ``parallel`` at a time; return all outcomes in the order of the cells.
+        """Run the cells, ``parallel`` at a time, and return their outcomes in the given order.
 
-        Cells start in an order that the seed draws, so that those which run side by side differ.
+        The cells start in a seeded random order, so that concurrent cells differ.
         """
         (self.folder / "runs").mkdir(parents=True, exist_ok=True)
         wanted = list(chosen)
@@ -194,7 +194,7 @@ class Matrix:
         return outcome
 
     def _put_aside(self, cell: Cell, file: Path) -> list[dict[str, Any]]:
-        """Keep what an outcome that is not valid says and what its run left; return all such."""
+        """Preserve the files of an earlier run that was not valid, and return all such outcomes."""
         if not file.exists():
             return []
         old = json.loads(file.read_text())
@@ -211,7 +211,7 @@ class Matrix:
 
 
 class Progress:
-    """One line after each cell: how far all of it has come, and what the cell found."""
+    """Formats a progress line after each cell."""
 
     def __init__(self, total: int, known: Iterable[Mapping[str, Any]], parallel: int) -> None:
         self._total = total
@@ -221,7 +221,7 @@ class Progress:
         self._outcomes = list(known)
 
     def next(self, outcome: Mapping[str, Any]) -> str:
-        """Count an outcome and return the line about it."""
+        """Count an outcome and return its progress line."""
         self._outcomes.append(outcome)
         self._fresh += 1
         done = len(self._outcomes)
@@ -237,13 +237,13 @@ class Progress:
 
 
 def bar(done: int, total: int, width: int = 20) -> str:
-    """Return a bar of characters that shows how far it has come."""
+    """Return a textual progress bar."""
     full = width * done // total
     return "#" * full + "." * (width - full)
 
 
 def line(outcome: Mapping[str, Any]) -> str:
-    """Return one line about a cell."""
+    """Return a one-line summary of a cell's outcome."""
     title = f"{outcome['workload']} under {outcome['nemesis']}"
     if "skipped" in outcome:
         return f"{title}: left out, {outcome['skipped']}"
@@ -255,12 +255,12 @@ def line(outcome: Mapping[str, Any]) -> str:
 
 
 def passed(outcomes: Iterable[Mapping[str, Any]]) -> bool:
-    """Tell whether every cell that ran is valid."""
+    """Return whether every cell that ran is valid."""
     return all("skipped" in each or each["verdict"] == "valid" for each in outcomes)
 
 
 def summary(outcomes: Iterable[Mapping[str, Any]]) -> str:
-    """Return the matrix as a table in Markdown, with totals and what was left out."""
+    """Return the outcomes as a Markdown table, followed by totals and the cells left out."""
     ran = [each for each in outcomes if "skipped" not in each]
     left_out = [each for each in outcomes if "skipped" in each]
     titles = ["workload", "nemesis", "verdict", "operations", "ok", "fail", "info"]

@@ -1,4 +1,4 @@
-"""What a run amounted to: counts, availability under faults, and the time to recover."""
+"""Statistics of a run: operation counts, availability under faults, and recovery times."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ SECOND_NS = 1_000_000_000
 
 @dataclass(frozen=True)
 class Window:
-    """One fault, from its start to its end, in nanoseconds of the run."""
+    """The period in which one fault was active, in nanoseconds since the start of the run."""
 
     start_ns: int
     stop_ns: int
 
 
 def windows(events: Iterable[Event]) -> list[Window]:
-    """Return when faults were on."""
+    """Return the periods in which faults were active."""
     found = []
     began: int | None = None
     for event in events:
@@ -52,9 +52,9 @@ def counts(operations: Sequence[Operation]) -> dict[str, Any]:
 
 
 def availability(events: Sequence[Event], operations: Sequence[Operation]) -> dict[str, Any]:
-    """Return the shares of operations that were answered, and the times to recover.
+    """Return the share of successful operations during and between faults, and recovery times.
 
-    Recovery is from the end of a fault to the first answer to something asked after it.
+    The recovery time runs from the end of a fault to the first success of a request sent after it.
     """
     faults = windows(events)
     during: Counter[bool] = Counter()
@@ -74,7 +74,7 @@ def availability(events: Sequence[Event], operations: Sequence[Operation]) -> di
 
 
 def recoveries_s(faults: Iterable[Window], operations: Sequence[Operation]) -> list[float]:
-    """Return the time to recover from each fault after which anything was answered."""
+    """Return the recovery time of each fault that was followed by a successful operation."""
     times = [_recovery_s(fault.stop_ns, operations) for fault in faults]
     return [time for time in times if time is not None]
 

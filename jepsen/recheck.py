@@ -1,4 +1,4 @@
-"""Checking a recorded history again: after a checker became better, or with more time."""
+"""Checks a recorded history again, with an improved checker or a higher time limit."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from jepsen.workloads.workload import Scale
 
 
 def recheck(file: Path, check_limit_s: float) -> dict[str, Any]:
-    """Check the history that an outcome names, and write the new verdict into the outcome's file.
+    """Check the history of an outcome file again, and write the new verdict into that file.
 
-    The run is not done again: what its clients were told stays as it is, and so do errors and
-    crashes. The verdict that was is kept as ``checked_before``. A result that only the run itself
-    could give, such as watchers that did not converge, is kept too.
+    The run is not repeated, so the history, errors and crashes stay the same. The previous verdict
+    is kept under ``checked_before``. Results that only the run itself can produce, such as watchers
+    that did not converge, are kept too.
     """
     outcome: dict[str, Any] = json.loads(file.read_text())
     events = read_history(outcome["history"])

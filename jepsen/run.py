@@ -1,4 +1,4 @@
-"""One run: a cluster, clients, a nemesis, a history, and what the checkers say of it."""
+"""One run: starts a cluster, drives clients and a nemesis, and checks the recorded history."""
 
 from __future__ import annotations
 
@@ -42,25 +42,27 @@ REPOSITORY = Path(__file__).resolve().parent.parent
 RESULTS = "JEPSEN_RESULTS"
 OUTCOME_FILE = "outcome.json"
 CANNOT_RUN_EXIT = 3
-"""The exit code of a run that could not be tried, as CannotRun tells."""
+"""The exit code for CannotRun: the run is impossible on this machine or product."""
 RECOVERY_LIMIT_S = 45.0
 JOIN_LIMIT_S = 30.0
 SERVICE_LIMIT_S = 30.0
-"""How long the next fault waits for a cluster that works; with six cells on two cores, servers that
-were all killed need up to 17 s to start."""
+"""How long the next fault waits for the cluster to serve again.
+
+With six cells on two cores, servers that were all killed need up to 17 s to start.
+"""
 EXPECTED_ENDS = frozenset({"corrupt", "corrupt-db"})
-"""Nemeses under which a server may end by itself: going on would be the fault."""
+"""The nemeses under which a server may exit, because continuing would be the bug."""
 
 
 class CannotRun(Exception):
-    """The pair of workload and nemesis cannot be tried here; the text says why."""
+    """This workload and nemesis cannot run here. The message gives the reason."""
 
 
 @dataclass(frozen=True)
 class Options:
-    """What to run.
+    """The parameters of a run.
 
-    Without ``report`` only a run that is not valid gets its page, plots and EDN.
+    Without ``report``, the page, plots and EDN are written only if the run is not valid.
     """
 
     workload: str
@@ -83,13 +85,13 @@ class Options:
 
 
 def results_directory() -> Path:
-    """Return where results go: the variable JEPSEN_RESULTS, or a folder below /var/tmp."""
+    """Return the directory for results: ``$JEPSEN_RESULTS``, or one below /var/tmp."""
     given = os.environ.get(RESULTS)
     return Path(given) if given else Path("/var/tmp") / f"jepsen-results-{os.getuid()}"
 
 
 def commit(part: str = "dqlite_py") -> str:
-    """Return the last commit that changed a part, with ``+`` if it was changed since."""
+    """Return the last commit that changed ``part``, with ``+`` for uncommitted changes."""
     git = ["git", "-C", str(REPOSITORY)]
     last = [*git, "log", "-1", "--format=%h", "--abbrev=12", "--", part]
     found = subprocess.run(last, capture_output=True, text=True, check=False)
@@ -99,9 +101,9 @@ def commit(part: str = "dqlite_py") -> str:
 
 
 def execute(options: Options, progress: Callable[[str], None] = lambda _: None) -> dict[str, Any]:
-    """Do one run and return its outcome, which is also in ``outcome.json`` of its directory.
+    """Perform one run and return its outcome, which is also written to ``outcome.json``.
 
-    Raises CannotRun before anything is started.
+    Raises CannotRun before any server is started.
     """
     directory = options.directory or results_directory() / "runs" / options.title
     shutil.rmtree(directory, ignore_errors=True)
@@ -116,7 +118,7 @@ def execute(options: Options, progress: Callable[[str], None] = lambda _: None) 
 
 
 class Run:
-    """The parts of one run and their order."""
+    """Sets up, drives and checks one run."""
 
     def __init__(
         self, options: Options, directory: Path, ledger: Ledger, progress: Callable[[str], None]
@@ -135,7 +137,7 @@ class Run:
         )
 
     def execute(self) -> dict[str, Any]:
-        """Do everything; returns the outcome."""
+        """Perform the run and return its outcome."""
         options = self.options
         began_s = time.monotonic()
         began = {
@@ -144,8 +146,8 @@ class Run:
             "date": datetime.now(UTC).isoformat(timespec="seconds"),
         }
         kind = all_nemeses()[options.nemesis]
-        # The released version knows one way to begin, and clusters that were brought back are
-        # joined in one way. Of all else each way gets half of the seeds.
+        # The released version and recovered clusters support only joining. In all other runs, half
+        # of the seeds bootstrap from a shared list.
         joins = kind.needs.released or kind.needs.loses_writes
         together = options.seed % 2 == 1 and not joins
         lowered = self._workload.lowered
@@ -185,7 +187,7 @@ class Run:
         return began | self._judge(history, name, crashes, logs, began_s)
 
     def _equip(self, needs: Needs, server: Product, network: Network, members: Path) -> Equipment:
-        """Return what members are prepared with; raises CannotRun."""
+        """Return the setup that the members need. Raises CannotRun."""
         if self._workload.needs_sql and not server.serves_sql:
             network.close()
             raise CannotRun(f"{server.name} has no SQL")
@@ -245,12 +247,12 @@ class Run:
                 self._workload.step(session)
                 session.rest(self.options.rate_per_s)
         except Exception:
-            # A client that breaks ends the run as a failed one, whatever broke it.
+            # Any exception in a client ends the run with the verdict "failed".
             self._errors.append(traceback.format_exc())
             self._stopping.set()
 
     def _torment(self, cluster: Cluster, history: HistoryWriter, nemesis: Nemesis) -> None:
-        """Let faults come and go until time is up, with calm before and between them."""
+        """Start and stop faults until the time limit, with a quiet period before each."""
         limit_s = self.options.time_limit_s
         end_s = time.monotonic() + limit_s
         longest_s = min(6.0, max(1.0, limit_s / 5))
@@ -276,7 +278,7 @@ class Run:
             history.nemesis("stop", name)
 
     def _await_service(self, cluster: Cluster, end_s: float) -> None:
-        """Let the next fault meet a cluster that works; a fault without end is found later."""
+        """Wait for the cluster to serve. The final recovery check reports it if it never does."""
         end_s = min(end_s, time.monotonic() + SERVICE_LIMIT_S)
         while time.monotonic() < end_s and not self._stopping.is_set():
             if any(node.running and node.answers() for node in cluster.nodes):
@@ -288,7 +290,7 @@ class Run:
         self._progress(text)
 
     def _pause(self, seconds: float, end_s: float) -> bool:
-        """Wait, at most to the end of the run; return whether it goes on."""
+        """Wait, but not beyond the end of the run. Return whether the run continues."""
         left_s = end_s - time.monotonic()
         return not self._stopping.wait(max(0.0, min(seconds, left_s))) and left_s > seconds
 
@@ -347,7 +349,7 @@ class Run:
 
 
 def keep_logs(cluster: Cluster, directory: Path) -> list[str]:
-    """Copy the servers' logs to the results; returns those that hold a traceback or panic."""
+    """Copy the server logs to the results, and return those with a traceback or panic."""
     bad = []
     for node in cluster.everyone:
         for log in sorted(node.address.directory.glob("log.*")):
@@ -360,7 +362,7 @@ def keep_logs(cluster: Cluster, directory: Path) -> list[str]:
 
 
 def cpu_s() -> dict[str, float]:
-    """Return the CPU seconds that this process and its ended children took up to now."""
+    """Return the CPU seconds used so far by this process and by its exited children."""
     own = resource.getrusage(resource.RUSAGE_SELF)
     children = resource.getrusage(resource.RUSAGE_CHILDREN)
     return {

@@ -1,6 +1,6 @@
-"""Under mutual TLS nobody is served who cannot show a certificate that is good.
+"""Checks that under mutual TLS no client is served without a valid certificate.
 
-Not found in a history of clients, which all have one: this asks the servers itself.
+The clients of a workload all have valid certificates, so this check sends its own requests.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ TIMEOUT_S = 3.0
 def check_strangers(
     nodes: Iterable[NodeProcess], certificates: Certificates, history: HistoryWriter
 ) -> Result:
-    """Ask every member as each kind of stranger; who is served is written into the history."""
+    """Send a request to every member with each kind of invalid credentials.
+
+    Every request that is served is a violation and is recorded in the history.
+    """
     result = Result("strangers")
     for node in nodes:
         for kind, credentials in certificates.strangers().items():

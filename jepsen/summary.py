@@ -1,4 +1,4 @@
-"""The page about a whole matrix: what ran, what it found, and how the service fared."""
+"""The summary page of a matrix: the cells, their verdicts, and availability under faults."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from jepsen.nodes.machine import described
 from jepsen.workloads import all_workloads
 
 NO_SERVICE = ("UNAVAILABLE:", "DEADLINE_EXCEEDED:", "CANCELLED:", "UNKNOWN:", "INTERNAL:")
-"""Errors that are no answer; every other one is a refusal with a reason that the client caused."""
+"""The errors that mean no service. Any other error is a refusal that the request caused."""
 
 NOT_RUN = "not run yet"
 GRID_TEXT = """\
@@ -38,7 +38,7 @@ AVAILABILITY_COLUMNS = (
 
 @dataclass
 class Service:
-    """How clients fared, over any number of runs."""
+    """Availability and recovery times, accumulated over any number of runs."""
 
     cells: int = 0
     operations: int = 0
@@ -66,7 +66,7 @@ class Service:
 
 
 def answered(operation: Operation) -> bool:
-    """Tell whether the client was told what became of its request, refusals included."""
+    """Return whether the server responded to an operation, counting refusals."""
     if operation.completion is None or operation.type == INFO:
         return False
     if operation.is_ok:
@@ -76,7 +76,7 @@ def answered(operation: Operation) -> bool:
 
 
 def page(outcomes: Sequence[Mapping[str, Any]]) -> str:
-    """Return the page in Markdown; reads the history of every cell that ran."""
+    """Return the page as Markdown. This reads the history of every cell that ran."""
     ran = [each for each in outcomes if "skipped" not in each]
     parts = ["# Results of the Jepsen matrix", "", _about(ran), ""]
     parts += ["## Operations of each cell", "", *_grid(ran), ""]
@@ -87,7 +87,7 @@ def page(outcomes: Sequence[Mapping[str, Any]]) -> str:
 
 
 def read_outcomes(folder: Path) -> list[dict[str, Any]]:
-    """Return the outcomes of a matrix in the order of its cells, with those that are left out."""
+    """Return the outcomes of a matrix in cell order, including the cells left out."""
     found = []
     for cell in cells():
         file = folder / f"{cell.name}.json"
@@ -132,7 +132,7 @@ def _about(ran: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _load(ran: Iterable[Mapping[str, Any]]) -> str:
-    """Say how busy the machine was: what waits for a processor answers late."""
+    """Describe the load average, since a lack of CPU increases latency."""
     loads = sorted(each["load_average"] for each in ran if "load_average" in each)
     if not loads:
         return "How busy the machine was is not known."

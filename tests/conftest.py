@@ -1,4 +1,4 @@
-"""What holds for every test: which of them run, and that none leaves anything open."""
+"""Settings for all tests: which of them run, their requirements, and the check for leaks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-# Tests and the hundreds of servers that they start are compiled once, whatever the machine prefers.
+# Always cache bytecode, because the tests start hundreds of servers.
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 os.environ.setdefault("KIT_STARTS", "forked")
@@ -28,7 +28,7 @@ STARTED_S = time.monotonic()
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    # Hooks of this file do not hear of fixtures of the whole session.
+    # Hooks in a conftest file are not called for session-scoped fixtures; those of plugins are.
     config.pluginmanager.register(left_open)
     config.pluginmanager.register(requirements)
 
@@ -53,7 +53,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    # What was imported stays: looking for garbage after each module passes over it.
+    # Freeze the imported objects, so that the collection after each module skips them.
     gc.collect()
     gc.freeze()
 
@@ -67,7 +67,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.fixture(autouse=True)
 def _log_records_stay_as_they_are() -> Iterator[None]:
-    """A member inside this process changes those of later tests too, as an application's."""
+    """Remove the handler of an embedded member, which would alter later tests' log records."""
     yield
     logger = logging.getLogger("dqlite_py")
     for handler in logger.handlers[:]:

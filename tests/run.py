@@ -1,10 +1,11 @@
-"""``python -m tests.run``: all tests; with ``--changed`` those of what changed, the nearest first.
+"""The test runner of ``make test`` and ``make check``: ``python -m tests.run``.
 
-Near are the tests of a changed file's own package and those that import it; farther who imports
-one that does. After ``--seconds`` no test begins any more: the rest is counted as skipped.
+By default it runs all quick tests. It leaves out those of jepsen/ and bench/ if neither these
+directories nor anything that they import has changed since their tests last passed.
 
-All tests are without those of jepsen/ and bench/ while these, and what they import, are as they
-were when they last passed.
+With ``--changed`` it runs the tests that a change may affect, starting with the changed package's
+own tests and continuing by distance in the import graph. Tests that would start after ``--seconds``
+are skipped.
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 FOLDERS: Final = ("dqlite_py", "tests", "jepsen", "bench")
 SERVER: Final = "dqlite_py/__main__.py"
 STARTS_SERVERS: Final = "tests/kit/products.py"
-FIRST: Final = "tests/integration/test_start_and_stop.py"  # whatever changed, a server still serves
+FIRST: Final = "tests/integration/test_start_and_stop.py"  # a smoke test, which always runs first
 # It saturates the CPUs and forbids elections and timeouts, so no other test may run beside it.
 ALONE: Final = "tests/jepsen/test_harness_noisy.py"
 OF_TOOLS: Final = ("jepsen", "bench")
 PASSED: Final = Path(sys.prefix) / "tools-passed.json"
-PROCESSES: Final = 4  # twice the cores of a small machine: tests of servers wait half of their time
+PROCESSES: Final = 4  # two per core on a small machine, since server tests wait half of the time
 
 
 def imports(sources: Mapping[str, str]) -> dict[str, set[str]]:
-    """Return which of the files each file imports."""
+    """Return, for each Python file, the files among ``sources`` that it imports."""
     by_module = {
         path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): path
         for path in sources
@@ -55,7 +56,7 @@ def _names(tree: ast.Module) -> Iterator[str]:
 
 
 def reached(start: Iterable[str], ways: Mapping[str, set[str]]) -> list[str]:
-    """Return all that ``ways`` lead to from ``start``, by the length of the shortest."""
+    """Return the nodes of ``graph`` that are reachable from ``start``, nearest first."""
     found: dict[str, None] = {}
     edge = set(start)
     while edge:
@@ -67,8 +68,8 @@ def reached(start: Iterable[str], ways: Mapping[str, set[str]]) -> list[str]:
 def nearest(changed: Iterable[str], sources: Mapping[str, str]) -> list[str]:
     """Return the test modules that a change may concern, the nearest first.
 
-    Other files than Python's are reached by whoever names them, and the data of tests by the tests
-    beside them.
+    A changed data file under tests/ affects the tests of its directory. Any other non-Python file
+    affects the modules that mention its name.
     """
     importers = defaultdict(set)
     for path, imported in imports(sources).items():
@@ -97,7 +98,7 @@ def is_test(path: str) -> bool:
 
 
 def changed_files() -> list[str]:
-    """Return what differs from where this branch left main, or on main from its last commit."""
+    """Return the files that differ from the merge base with main, and untracked files."""
 
     def git(*arguments: str) -> list[str]:
         run = subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True)
@@ -109,7 +110,7 @@ def changed_files() -> list[str]:
 
 
 def digests(sources: Mapping[str, str]) -> dict[str, str]:
-    """Return for each tool what it, its tests and all that they import contain."""
+    """Return, for each tool, a digest of its sources, its tests and everything they import."""
     imported = imports(sources)
     found = {}
     for tool in OF_TOOLS:
@@ -130,7 +131,7 @@ def run(tests: Sequence[str], *more: str) -> int:
 
 
 def run_all(sources: Mapping[str, str], options: Sequence[str]) -> int:
-    """Run everything, what starts servers first: it takes longest."""
+    """Run all tests. Those that start servers go first, because they take longest."""
     now = digests(sources)
     passed = json.loads(PASSED.read_text()) if PASSED.exists() else {}
     left_out = tuple(f"tests/{tool}/" for tool in OF_TOOLS if passed.get(tool) == now[tool])
@@ -145,7 +146,7 @@ def run_all(sources: Mapping[str, str], options: Sequence[str]) -> int:
 
 
 def main() -> int:
-    """Return the exit code of pytest, 0 if nothing is to be run."""
+    """Return the exit code of pytest, or 0 if there is nothing to run."""
     parser = argparse.ArgumentParser(prog="python -m tests.run", description=__doc__)
     parser.add_argument("--changed", action="store_true", help="only what changed since main")
     parser.add_argument("--seconds", type=int, default=100, help="for what changed (100)")

@@ -1,1 +1,1 @@
-"""Checkers: each decides whether a history keeps one promise of the store."""
+"""Checkers, each of which decides whether a history satisfies one guarantee of the store."""

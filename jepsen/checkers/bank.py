@@ -1,4 +1,4 @@
-"""Bank accounts: transfers move money, and no read may see more or less of it."""
+"""The bank checker: transfers move money between accounts, so every read must see one total."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from jepsen.history import Operation
 
 
 def check_bank(operations: Sequence[Operation], *, total: int | None = None) -> Result:
-    """Check that every read has all accounts, none below zero, and the same total.
+    """Check that every read has all accounts, no negative balance, and the same total.
 
-    ``total`` and the accounts are those of the first read if they are not given.
+    The first read defines the set of accounts, and the total unless ``total`` is given.
     """
     result = Result("bank")
     first: Operation | None = None

@@ -1,10 +1,13 @@
-"""Dependency graphs of transactions, and the anomalies that their cycles are.
+"""Dependency graphs of transactions, and the anomalies that their cycles represent.
 
-Edges say that one transaction comes before another: ``ww`` overwrote its version, ``wr`` read
-it, ``rw`` overwrote what it read; ``process`` and ``realtime`` come from who did what when. A
-store is strictly serializable only if there is no cycle. Names are Adya's, as Elle uses them:
-G0 is a cycle of writes, G1c of writes and reads of them, G-single has one ``rw`` edge, G2-item
-several; a suffix tells that the order of a process or of time is needed to close it.
+An edge from A to B means that A must precede B. In a ``ww`` edge, B overwrote A's version. In a
+``wr`` edge, B read it. In an ``rw`` edge, B overwrote what A read. ``process`` edges follow the
+order of one client, and ``realtime`` edges follow real time. A history is strictly serializable
+only if the graph has no cycle.
+
+The anomalies have Adya's names, as in Elle. G0 is a cycle of ``ww`` edges, and G1c one of ``ww``
+and ``wr`` edges. G-single has one ``rw`` edge, and G2-item has several. The suffix ``-process`` or
+``-realtime`` means that such an edge is needed to close the cycle.
 """
 
 from __future__ import annotations
@@ -35,21 +38,21 @@ class Cycle:
 
 
 class Graph:
-    """A graph over the places of transactions in a list; an edge has a set of kinds."""
+    """A dependency graph. Nodes are indexes into a list of transactions; edges are bit masks."""
 
     def __init__(self, size: int) -> None:
         self.after: list[dict[int, int]] = [{} for _ in range(size)]
 
     def add(self, one: int, other: int, kind: int) -> None:
-        """Say that ``one`` comes before ``other``."""
+        """Add an edge of the given kind from ``earlier`` to ``later``."""
         if one != other:
             edges = self.after[one]
             edges[other] = edges.get(other, 0) | kind
 
     def add_time(self, operations: Sequence[Operation]) -> None:
-        """Add who came before whom in real time, without what follows from other edges.
+        """Add real-time edges, except those that follow from others by transitivity.
 
-        Reads that may be stale have no place in time.
+        Reads that may be stale get no real-time edges.
         """
         moments: list[tuple[int, bool, int]] = []
         for node, operation in enumerate(operations):
@@ -69,7 +72,7 @@ class Graph:
             newest.add(node)
 
     def add_processes(self, operations: Sequence[Operation]) -> None:
-        """Add the order of the operations of each process, but for reads that may be stale."""
+        """Add edges between the consecutive operations of each process, except stale reads."""
         last: dict[int, int] = {}
         for node, operation in enumerate(operations):
             if operation.serializable:
@@ -80,7 +83,7 @@ class Graph:
             last[operation.process] = node
 
     def components(self, kinds: int, nodes: Iterable[int] | None = None) -> list[list[int]]:
-        """Return the strongly connected components with more than one node, by Tarjan."""
+        """Return the strongly connected components with more than one node (Tarjan's algorithm)."""
         among = None if nodes is None else set(nodes)
         index: dict[int, int] = {}
         low: dict[int, int] = {}
@@ -153,9 +156,10 @@ def _unstack(stack: list[int], stacked: set[int], node: int) -> list[int]:
 
 
 def find_cycles(graph: Graph) -> list[Cycle]:
-    """Return one cycle of each anomaly for each component that has a cycle at all.
+    """Return one cycle per kind of anomaly for each strongly connected component.
 
-    Weaker orders are tried first, so the name says the least that is needed.
+    Graphs with fewer kinds of edges are searched first, so a cycle's name has a suffix only if the
+    cycle needs process or real-time edges.
     """
     cycles: list[Cycle] = []
     for component in graph.components(WW | WR | RW | PROCESS | REALTIME):
@@ -169,7 +173,7 @@ def find_cycles(graph: Graph) -> list[Cycle]:
 
 
 def _anomalies(graph: Graph, nodes: list[int], extra: int) -> Iterator[Cycle]:
-    """Yield at most one G0, G1c, and G-single (or else G2-item) within some nodes."""
+    """Yield at most one G0, one G1c, and one G-single or G2-item cycle among ``nodes``."""
     for kinds, needed, name in ((WW, WW, "G0"), (WW | WR, WR, "G1c")):
         for part in graph.components(kinds | extra, nodes):
             cycle = _through(graph, part, needed, kinds | extra)
@@ -188,7 +192,7 @@ def _anomalies(graph: Graph, nodes: list[int], extra: int) -> Iterator[Cycle]:
 
 
 def _through(graph: Graph, part: list[int], needed: int, kinds: int) -> list[int] | None:
-    """Return a cycle that begins with an edge of a kind and goes on by edges of some kinds."""
+    """Return a cycle whose first edge is of kind ``needed``, and the others of ``kinds``."""
     among = set(part)
     for node in sorted(part):
         for successor, kind in graph.after[node].items():
@@ -209,7 +213,7 @@ def _named(graph: Graph, name: str, nodes: list[int], kinds: int, first: int) ->
 
 
 def report_cycles(result: Result, graph: Graph, operations: Sequence[Operation]) -> None:
-    """Add a violation for each anomaly that the cycles of a graph are."""
+    """Add a violation to ``result`` for each anomaly in the dependency graph."""
     for cycle in find_cycles(graph):
         members = [operations[node] for node in cycle.nodes]
         steps = " ".join(

@@ -1,7 +1,7 @@
-"""Creating, dropping, listing and using databases is linearizable, name by name.
+"""Checks that creating, dropping, listing and using databases is linearizable for each name.
 
-Every written value is unique and every write returns the value before it. So a lost write, and a
-value from a dropped database of the same name, both leave the history without a valid order.
+Every written value is unique, and every write returns the previous value. Therefore a lost write,
+or a value from a dropped database of the same name, leaves the history without a valid order.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from jepsen.model.database import NamedDatabase
 
 
 def check_databases(operations: Sequence[Operation], *, time_limit_s: float = 60.0) -> Result:
-    """Check the operations on each name, together with what every listing says about it."""
+    """Check the operations on each database name, together with all listings."""
     listings = [each for each in operations if each.f == "list" and each.is_ok]
     changes = by_key(each for each in _without_unseen_swaps(operations) if each.f != "list")
     names = sorted({*changes, *(name for listing in listings for name in listing.answer)})

@@ -1,7 +1,7 @@
-"""What a history tells about single revisions of the store, whoever wrote them.
+"""Evidence about individual revisions of the store, collected from a history.
 
-Every pair that a client was shown names the revision that wrote it, so reads, previous pairs
-and watch events say what happened at revisions whose writers never got an answer.
+Every key-value pair that a client receives names the revision that wrote it. Reads, previous pairs
+and watch events therefore reveal what happened at revisions whose writers never got a response.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from jepsen.model.store import Change, Pair, in_range, txn_of
 
 
 class Sight:
-    """What one watch saw: between its first and its last revision all that it had asked for."""
+    """The keys that one watch saw change, which is complete from its first to its last revision."""
 
     def __init__(self, watch: Operation) -> None:
         request: Mapping[str, Any] = watch.request
@@ -28,7 +28,7 @@ class Sight:
         self.last = max(self._seen, default=0)
 
     def allows(self, revision: int, changes: Iterable[Change]) -> bool:
-        """Return whether these can be all changes of a revision."""
+        """Return whether ``changes`` can be all changes of a revision, given this watch."""
         if not self.first <= revision <= self.last:
             return True
         shown = {
@@ -41,7 +41,7 @@ class Sight:
 
 
 class Evidence:
-    """Pairs seen with their revisions, and spans in which a key was certainly not written."""
+    """The pairs observed at each revision, and the revision ranges without a write to a key."""
 
     def __init__(self) -> None:
         self.sights: list[Sight] = []
@@ -51,7 +51,7 @@ class Evidence:
         self._sorted = True
 
     def saw(self, fields: Mapping[str, Any], at: int, *, with_value: bool = True) -> None:
-        """Note that a kv object was the newest version of its key at revision ``at``."""
+        """Record that a key-value object was the newest version of its key at revision ``at``."""
         if with_value:
             pair = Pair.from_json(fields)
             self.puts.setdefault(pair.mod_revision, {})[pair.key] = pair
@@ -59,7 +59,7 @@ class Evidence:
         self._sorted = False
 
     def saw_change(self, event: Mapping[str, Any]) -> None:
-        """Note an event of a watch."""
+        """Record one watch event."""
         fields = event["kv"]
         if event["type"] == "delete":
             self.deletes.setdefault(fields["mod_revision"], set()).add(fields["key"])
@@ -67,7 +67,7 @@ class Evidence:
             self.saw(fields, fields["mod_revision"])
 
     def allows(self, revision: int, changes: Sequence[Change]) -> bool:
-        """Return whether a write with these changes at a revision agrees with what was seen."""
+        """Return whether making ``changes`` at ``revision`` is consistent with all observations."""
         return all(self._allows_write(change.key, revision) for change in changes) and all(
             sight.allows(revision, changes) for sight in self.sights
         )
@@ -83,12 +83,12 @@ class Evidence:
 
     @property
     def last_revision(self) -> int:
-        """The newest revision of which anything is known."""
+        """The newest revision for which there is any evidence."""
         return max((*self.puts, *self.deletes), default=0)
 
 
 def collect(operations: Iterable[Operation]) -> Evidence:
-    """Return what the answers of kv operations and the events of watches tell."""
+    """Return the evidence in the responses to key-value operations and in watch events."""
     evidence = Evidence()
     for operation in operations:
         if operation.f == "watch":
@@ -112,7 +112,7 @@ def _collect_answer(operation: Operation, evidence: Evidence) -> None:
         return
     txn = txn_of(operation)
     ops = txn.success if operation.answer.get("succeeded", True) else txn.failure
-    # Inside a transaction that writes, a read may stand before or after the write.
+    # Inside a transaction that writes, a read may come before or after the write.
     before = revision - 1 if any(op["op"] != "range" for op in ops) else revision
     for op, response in zip(ops, operation.answer["responses"], strict=False):
         if op["op"] == "range":

@@ -1,7 +1,7 @@
-"""A feed of changes: each acknowledged transaction once and whole, in the order of time.
+"""Checks that a change feed delivers each acknowledged transaction once, complete and in order.
 
-Clients append to lists (``txn``), and followers read what has changed, bit by bit (``feed``, whose
-key is the follower): for each transaction the lists with their new elements.
+Clients append to lists (``txn``). Followers read the changes incrementally (``feed``, whose key
+names the follower), and receive the appended elements of each transaction.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from jepsen.history import FAIL, Operation
 
 
 def check_feed(operations: Sequence[Operation]) -> Result:
-    """Check what every follower was told from the first transaction to the last."""
+    """Check the changes that each follower received, from the first transaction to the last."""
     result = Result("feed")
     writers: dict[tuple[str, Any], Operation] = {}
     for operation in operations:
@@ -42,7 +42,7 @@ def _check_told(
     told: Sequence[tuple[Operation, Sequence[Sequence[Any]]]],
 ) -> None:
     seen: set[int] = set()
-    latest: Operation | None = None  # the one that began last, of those told so far
+    latest: Operation | None = None  # of the transactions delivered so far, the last to start
     for reading, elements in told:
         appends = [(key, value) for key, value in elements]
         found = {writers[one].start: writers[one] for one in appends if one in writers}

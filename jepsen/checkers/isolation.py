@@ -1,17 +1,15 @@
-"""Which statements of a program are one transaction, by the isolation level that it asked for.
+"""Groups the statements of a program into transactions, according to its isolation level.
 
-On one file SQLite is strictly serializable: a transaction sees the state of its first read, and is
-refused if it wants to write and others have done so since. What programs find odd comes from where
-their transactions begin. So a history is put together to transactions here, and no anomaly at all
-is allowed between them.
+SQLite is strictly serializable on one file. A transaction sees the state at its first read, and its
+first write is refused if another transaction has written since. The apparent anomalies that
+programs see come only from where their transactions begin. This module therefore regroups a history
+into the real transactions, and the checker allows no anomaly between those.
 
-==============  ============================================================================
-AUTOCOMMIT      each statement, unless the program says BEGIN
-DEFERRED        begins with the first write, as with Python's ``sqlite3``: each read before
-                it is a transaction of its own, so that an update may rest on what has changed
-SERIALIZABLE    the same, but for reads before a write that was accepted: they belong to it
-IMMEDIATE       begins with the first statement
-==============  ============================================================================
+- AUTOCOMMIT: each statement is a transaction, unless the program executes BEGIN.
+- DEFERRED: the transaction begins with the first write, as in Python's ``sqlite3``. Each earlier
+  read is a transaction of its own, so an update may depend on a value that has changed.
+- SERIALIZABLE: like DEFERRED, but the reads before an accepted write belong to its transaction.
+- IMMEDIATE: the transaction begins with the first statement.
 """
 
 from __future__ import annotations
@@ -25,11 +23,12 @@ JOINED = "SERIALIZABLE"
 
 
 def transactions(operations: Sequence[Operation]) -> list[Operation]:
-    """Return the transactions of a history, in the order of their beginning.
+    """Return the transactions of a history, ordered by their start.
 
-    Operations are what programs ran at once or between a BEGIN and its end. Those with the same
-    ``extra.program`` are steps of one program, in order; the last one is that which writes. Where
-    it was refused, or nobody knows, the reads before it stand for themselves.
+    An operation is a single statement or everything between BEGIN and COMMIT. Operations with the
+    same ``extra.program`` are consecutive steps of one program, and only the last step writes. If
+    that write was refused or its outcome is unknown, the preceding reads remain separate
+    transactions.
     """
     whole: list[Operation] = []
     programs: dict[str, list[Operation]] = {}

@@ -1,16 +1,16 @@
-"""Leases: a key lives as long as its lease, which lives as long as it is renewed.
+"""The lease checker: a key lives as long as its lease, and a lease as long as it is renewed.
 
-Never too short: whoever is told that a lease was granted or renewed is promised a full TTL from
-the moment at which the store acted, which is not before the moment of asking. So no sign of the
-end (a key gone, a renewal answered with TTL 0) may come within a TTL of *asking* for any renewal
-that was acknowledged, unless the lease was revoked.
+No early expiry. An acknowledged grant or renewal guarantees a full TTL from the moment at which the
+store acted, which is not before the request was sent. So no sign of expiry (a missing key, or a
+renewal that returns TTL 0) may appear within one TTL of *sending* an acknowledged renewal, unless
+the lease was revoked.
 
-Not forever: a TTL after the last renewal or grant that may have happened, and some time more, the
-keys must be gone. A new leader may give every lease its TTL again, so time begins anew when a
-fault ends, and again when the store answers after the outage that it left; other elections are
-covered by ``late_s``.
+No late expiry. The keys must be gone one TTL plus ``late_s`` after the last grant or renewal that
+may have taken effect. A new leader may restart every TTL. The period therefore restarts when a
+fault ends, and again when the store first responds after the resulting outage. ``late_s`` covers
+all other elections.
 
-And at once: no revision has one key of a lease without the others.
+Atomic expiry. No revision contains only some of the keys of a lease.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ def check_leases(
 ) -> Result:
     """Check every lease of a lease workload.
 
-    ``events`` is the whole history, which tells when faults ended. ``early_s`` forgives clocks
-    that a fault made run faster; ``late_s`` is how long a lease may outlive its TTL.
+    ``events`` is the complete history, which shows when faults ended. ``early_s`` is the tolerance
+    for clocks that a fault sped up. ``late_s`` is how long a lease may outlive its TTL.
     """
     began_s = time.monotonic()
     result = Result("lease")
@@ -95,7 +95,7 @@ def _gather(operations: Sequence[Operation]) -> dict[str, _Lease]:
             lease.puts[each.key] = each
             owner[each.key] = lease
             if each.is_ok:
-                # A key can be put only on a lease that is alive.
+                # A successful put proves that the lease was alive.
                 lease.alive.append(each)
     for each in operations:
         if each.f == "observe" and each.is_ok and each.key in owner and not each.serializable:
@@ -108,12 +108,12 @@ def _gather(operations: Sequence[Operation]) -> dict[str, _Lease]:
 
 
 def asked_ns(operation: Operation) -> int:
-    """Return when an operation was asked for."""
+    """Return the time at which an operation was invoked."""
     return operation.invocation.time_ns
 
 
 def told_ns(operation: Operation) -> int:
-    """Return when its answer came; without one, when it was asked for."""
+    """Return the time at which an operation completed, or its invocation time if it never did."""
     completion = operation.completion
     return operation.invocation.time_ns if completion is None else completion.time_ns
 
@@ -121,10 +121,10 @@ def told_ns(operation: Operation) -> int:
 def disturbances_ns(
     events: Iterable[Event], operations: Iterable[Operation]
 ) -> list[tuple[int, int]]:
-    """Return when a new leader may have given every lease its TTL again, as (from, until).
+    """Return the (start, end) periods in which a new leader may have restarted every lease's TTL.
 
-    That is whenever fault injection did anything and, if operations failed after it, until the
-    first answer: members that were killed may take long to come back.
+    A period starts at each nemesis event. If operations failed after the event, the period lasts
+    until the first success, because killed members may take long to return.
     """
     faults_ns = sorted(e.time_ns for e in events if e.process == NEMESIS and e.type == INFO)
     ended = sorted(
@@ -145,7 +145,7 @@ def disturbances_ns(
 def latest_end_ns(
     acts: Iterable[Operation], disturbances: Iterable[tuple[int, int]], span_s: float
 ) -> int:
-    """Return when a lease must have ended: a span after the last grant, renewal or disturbance."""
+    """Return when a lease must have expired: ``span_s`` after its last renewal or disturbance."""
     span_ns = int(span_s * SECOND_NS)
     last_ns = max(told_ns(each) for each in acts)
     for from_ns, until_ns in disturbances:
@@ -200,7 +200,7 @@ def _check_revoked(result: Result, lease: _Lease) -> None:
 
 
 def _check_together(result: Result, lease: _Lease) -> None:
-    """All keys of a lease go in one revision, and for good."""
+    """Check that all keys of a lease disappear in one revision and never return."""
     gone = [each for each in lease.gone if each.f == "observe" and each.revision is not None]
     if not gone:
         return

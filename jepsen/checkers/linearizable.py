@@ -1,18 +1,18 @@
-"""Linearizability by search: Wing and Gong's algorithm with just-in-time linearization.
+"""A linearizability checker: Wing and Gong's search with just-in-time linearization.
 
-A configuration is a state of the model together with the open calls that took effect already.
+A configuration is a model state together with the set of open calls that have already taken effect.
 Configurations are extended only when a call returns, and only until that call has taken effect
-(Lowe, "Testing for linearizability", 2017). Equal configurations are met once, and three rules
-keep their number small without losing an answer:
+(Lowe, "Testing for linearizability", 2017). Each configuration is visited once. Three rules keep
+their number small without changing the verdict:
 
-- a call that only observes takes effect as soon as the state agrees with its answer;
-- if answers carry revisions, calls take effect in the order of revisions, so that only calls of
-  unknown outcome are left to choose from;
-- of two configurations that differ only in calls of unknown outcome, the one that used fewer of
-  them can do all that the other can.
+- A read-only call takes effect as soon as the state matches its response.
+- If responses carry revisions, calls take effect in revision order, so the only choices left
+  concern calls of unknown outcome.
+- If two configurations differ only in calls of unknown outcome, and one has used a subset of the
+  other's, the first dominates: it can reach everything that the second can.
 
-A first pass keeps only the few configurations that used the fewest unknown calls. If it gets
-through, the history is linearizable; only if it does not, all of them are kept.
+A first pass keeps only the few configurations that used the fewest calls of unknown outcome. If it
+succeeds, the history is linearizable. Otherwise an exhaustive pass follows.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ FIRST_PASS_ALTERNATIVES = 4
 SHOWN_CONTEXT = 4
 
 Configuration = tuple[Hashable, int, int]
-"""State, bits of the open calls that took effect and will return, bits of those that will not."""
+"""The model state and two bit masks of open calls that took effect: known and unknown outcomes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stuck:
-    """The search ended: no order of the calls explains the answer of ``call``."""
+    """A failed search: no order of the calls explains the response of ``call``."""
 
     call: Call
     states: tuple[Hashable, ...]
@@ -52,7 +52,7 @@ class Undecided(Exception):
 
 
 class Search:
-    """The search over the calls of one partition."""
+    """The search for a linearization of the calls of one partition."""
 
     def __init__(self, model: Model, deadline: Deadline, *, kept: int | None = None) -> None:
         self._model = model
@@ -66,7 +66,7 @@ class Search:
         self.met = 0
 
     def run(self, calls: Sequence[Call]) -> Stuck | None:
-        """Return where the search got stuck; None if the calls are linearizable.
+        """Return where the search failed, or None if the calls are linearizable.
 
         Raises Undecided.
         """
@@ -109,12 +109,12 @@ class Search:
         return bool(self.configurations)
 
     def _extend(self, start: Iterable[Configuration], slot: int) -> set[Configuration]:
-        """Return all configurations in which the call of ``slot`` has just been retired."""
+        """Return all reachable configurations in which the call in ``slot`` has taken effect."""
         bit = 1 << slot
         reached = Frontier(self._kept and FIRST_PASS_ALTERNATIVES)
         finished = Frontier(None)
         queue: deque[Configuration] = deque()
-        # Fewer unknown calls first: what comes later is then often dominated.
+        # Start with those that used fewer unknown calls, because they often dominate later ones.
         for configuration in sorted(start, key=unknown_calls_used):
             settled = self._settle(configuration)
             if reached.add(settled):
@@ -162,7 +162,7 @@ class Search:
         return min(waiting)[1] if waiting else None
 
     def _settle(self, configuration: Configuration) -> Configuration:
-        """Let every observation take effect that the state agrees with: waiting gains nothing."""
+        """Apply every read-only call that matches the state, since postponing it gains nothing."""
         state, done, maybe = configuration
         for slot, call in self._open.items():
             bit = 1 << slot
@@ -177,7 +177,7 @@ def unknown_calls_used(configuration: Configuration) -> int:
 
 
 class Frontier:
-    """Configurations, without those that another one dominates."""
+    """A set of configurations that omits those dominated by another member."""
 
     def __init__(self, alternatives: int | None) -> None:
         self._least: dict[tuple[Hashable, int], list[int]] = {}
@@ -186,7 +186,7 @@ class Frontier:
         self.forgot = False
 
     def add(self, configuration: Configuration) -> bool:
-        """Add a configuration; returns whether it brings anything new."""
+        """Add a configuration unless it is dominated. Return whether it was added."""
         state, done, maybe = configuration
         known = self._least.setdefault((state, done), [])
         if any(other & maybe == other for other in known):
@@ -214,7 +214,7 @@ def check_partitions(
     model_for: Callable[[Sequence[Operation]], Model],
     time_limit_s: float,
 ) -> Result:
-    """Check every partition against its own model; the time limit is for all of them."""
+    """Check every partition against its own model, within one shared time limit."""
     result = Result(name)
     began_s = time.monotonic()
     deadline = Deadline(time_limit_s)
@@ -260,9 +260,9 @@ def _report(result: Result, key: str, stuck: Stuck, calls: Sequence[Call]) -> No
 def check_registers(operations: Sequence[Operation], *, time_limit_s: float = 60.0) -> Result:
     """Check a register workload, key by key.
 
-    Revisions are used where every answer has one. Serializable reads have no part in the search:
-    they are held to the revision that they name. Revisions are the store's, not the key's, so
-    their order is held against real time across keys too.
+    The model uses revisions if every response has one. Serializable reads are not part of the
+    search; each is checked against the revision that it reports. Revisions belong to the whole
+    store, so their order is also checked against real time across keys.
     """
 
     def model_for(group: Sequence[Operation]) -> Model:
@@ -279,15 +279,15 @@ def check_registers(operations: Sequence[Operation], *, time_limit_s: float = 60
 
 
 def changed(operation: Operation) -> bool:
-    """Return whether an answered operation of a register or a set wrote."""
+    """Return whether a successful register or set operation changed the store."""
     return operation.f != "read" and bool(operation.extra.get("succeeded", True))
 
 
 def check_membership(operations: Sequence[Operation], *, time_limit_s: float = 60.0) -> Result:
-    """Check that changes and lists of members are linearizable.
+    """Check that membership changes and member lists are linearizable.
 
-    The members at the start are those of the first list that was answered before any change
-    was asked for; without one the result is undecided.
+    The initial members come from a list that completed before the first change was requested.
+    Without such a list, the result is undecided.
     """
     first = next((each for each in operations if each.is_ok and each.f == "list"), None)
     if first is None or any(each.f != "list" and each.start < first.end for each in operations):
@@ -300,12 +300,11 @@ def check_membership(operations: Sequence[Operation], *, time_limit_s: float = 6
 
 
 def without_unseen(operations: Sequence[Operation]) -> list[Operation]:
-    """Return the operations without changes of unknown outcome to members that nobody ever saw.
+    """Drop the changes of unknown outcome that concern members which no client ever observed.
 
-    If no answered list shows a member and no answered change names it, every change of it has an
-    unknown outcome, and from an order that explains the history all of them can be taken out: the
-    lists between them would have shown it. So this loses no order, and the search need not try
-    when they might have happened.
+    If no successful list or change mentions a member, all changes to that member can be removed
+    from any valid order, because a list between them would have shown the member. Dropping them
+    loses no valid order and saves the search from trying every position for them.
     """
     seen: set[str] = set()
     for each in operations:

@@ -1,4 +1,4 @@
-"""Transactions over lists that only grow: each list read shows the order of its writes."""
+"""The checker for transactions on append-only lists, where each read reveals the write order."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def check_list_append(operations: Sequence[Operation]) -> Result:
 
 
 def micro_operations(operation: Operation) -> Sequence[Sequence[Any]]:
-    """Return the micro-operations as answered, or as asked for."""
+    """Return the micro-operations of the response, or those of the request if there is none."""
     answer: Sequence[Sequence[Any]] = operation.answer if operation.is_ok else operation.request
     return answer
 
@@ -71,7 +71,7 @@ class _Lists:
         ]
 
     def _reads(self, operation: Operation) -> Iterator[tuple[str, list[Any]]]:
-        """Yield what a transaction read from outside: own appends are taken off the end."""
+        """Yield (key, list) for each read, without the transaction's own appends at the end."""
         own: dict[str, list[Any]] = {}
         for name, key, value in micro_operations(operation):
             if name == "append":
@@ -83,7 +83,7 @@ class _Lists:
                 yield key, value[:kept]
 
     def check_reads(self) -> None:
-        """Find what is wrong with single reads."""
+        """Report the anomalies that can be seen without the dependency graph."""
         for operation in self._answered:
             self._check_internal(operation)
             for key, values in self._reads(operation):
@@ -152,7 +152,7 @@ class _Lists:
                 return
 
     def _check_own_order(self, key: str, order: Sequence[Any]) -> None:
-        """The appends of one transaction to a key stand in the order in which it made them."""
+        """Check that a transaction's appends to a key appear in the order in which it made them."""
         seen: dict[int, list[Any]] = {}
         for value in dict.fromkeys(order):
             writer = self.appender.get((key, value))
@@ -166,7 +166,7 @@ class _Lists:
                 self._result.add("incompatible order", text, writer, self._longest[key])
 
     def _check_lost_updates(self) -> None:
-        """Two transactions that read one version of a key and both wrote it cannot both count."""
+        """Report pairs of transactions that read one version of a key and both wrote the key."""
         updates: dict[tuple[str, Any], Operation] = {}
         for operation in self._answered:
             written = {key for name, key, _ in operation.request if name == "append"}
@@ -180,7 +180,7 @@ class _Lists:
                     self._result.add("lost update", text, other, operation)
 
     def graph(self) -> Graph:
-        """Return the graph over ``nodes``."""
+        """Return the dependency graph over ``nodes``."""
         graph = Graph(len(self.nodes))
         place = {operation.start: node for node, operation in enumerate(self.nodes)}
         writers: dict[tuple[str, Any], int] = {}
@@ -210,7 +210,7 @@ class _Lists:
         writers: dict[tuple[str, Any], int],
         following: dict[tuple[str, Any], list[int]],
     ) -> None:
-        """Acknowledged appends that no read shows come after everything that reads show."""
+        """Order the acknowledged appends that no read observed after all observed appends."""
         seen = {key: set(order) for key, order in self.orders.items()}
         for (key, value), writer in writers.items():
             if not self.nodes[writer].is_ok or value in seen.get(key, ()):

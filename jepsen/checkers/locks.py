@@ -1,13 +1,14 @@
-"""Locks: while a holder's lease lives nobody else has the lock, and afterwards its fence holds.
+"""The lock checker: mutual exclusion while a holder's lease lives, and fencing afterwards.
 
-Two clients may both believe that they hold a lock, because the lease of one ended while it was
-paused; this is counted and is no violation. What is promised is this:
+Two clients may both believe that they hold a lock, because the lease of one expired while it was
+paused. The checker counts this but does not report it as a violation. The guarantees are:
 
-- *Mutual exclusion as long as leases last.* Whoever is told that a lease was granted or renewed has
-  a TTL from the moment of asking. In that time the lock is nobody else's, and a guarded write is
-  not refused, unless the holder itself gave up the lock or its lease.
-- *Fencing for ever.* In the order of revisions the tokens of guarded writes never go back, and none
-  is accepted once its lock was given up or passed on, or its lease is known to have ended.
+- *Mutual exclusion during the lease.* An acknowledged grant or renewal guarantees one TTL from the
+  moment the request was sent. In that time no other client gets the lock and no fenced write is
+  refused, unless the holder released the lock or revoked its lease.
+- *Fencing at all times.* In revision order, the tokens of fenced writes never decrease. No fenced
+  write is accepted after its lock was released or passed on, or after its lease is known to have
+  ended.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from jepsen.history import NEVER, Event, Operation
 
 @dataclass
 class _Lease:
-    """What clients know of the lease that a lock hangs on."""
+    """The operations on the lease to which a lock is attached."""
 
     ttl_s: float = 0.0
     acts: list[Operation] = field(default_factory=list)
@@ -40,7 +41,7 @@ class _Lease:
     ends: list[Operation] = field(default_factory=list)
 
     def promise(self) -> tuple[int, Operation | None]:
-        """Return until when the lease lives for sure, and the answer that promises it."""
+        """Return until when the lease is guaranteed, and the renewal that guarantees it."""
         if not self.renewals:
             return 0, None
         last = max(self.renewals, key=asked_ns)
@@ -49,26 +50,26 @@ class _Lease:
 
 @dataclass
 class _Locks:
-    """What a history tells of all locks."""
+    """The leases, releases and disturbances of a history, for all locks."""
 
     leases: Mapping[int, _Lease]
     releases: Mapping[tuple[str, int], Operation]
-    """The first for each key and token of a lock, acknowledged or not."""
+    """The first release of each (lock key, token), whether acknowledged or not."""
     disturbances: Sequence[tuple[int, int]]
 
     def lease(self, operation: Operation) -> _Lease:
-        """Return the lease that a holder or a guarded write names."""
+        """Return the lease that an acquire or a fenced write refers to."""
         return self.leases.get((operation.request or {}).get("lease", 0), _Lease())
 
     def given_up(self, holder: Operation, before: int) -> bool:
-        """Tell whether the holder may have ended its hold before an event."""
+        """Return whether the holder began a release or a revoke before history index ``before``."""
         release = self.releases.get(_token(holder))
         given = [*self.lease(holder).revokes, *([release] if release else [])]
         return any(each.start < before for each in given)
 
 
 def check_locks(operations: Sequence[Operation], events: Iterable[Event] = ()) -> Result:
-    """Check every lock of a lock workload; ``events`` is the whole history."""
+    """Check every lock of a lock workload. ``events`` is the complete history."""
     result = Result("lock")
     result.operations = sum(1 for each in operations if each.is_ok)
     releases = [each for each in operations if each.f == "release" and each.may_have_happened]
@@ -136,7 +137,7 @@ def _check_tokens(result: Result, holders: Sequence[Operation]) -> None:
 
 
 def _check_holds(result: Result, holders: Sequence[Operation], locks: _Locks) -> None:
-    """Count believed holds that overlap: with leases that end this may be."""
+    """Count how often two clients believed that they held the lock. Lease expiry allows this."""
     ordered = sorted(holders, key=lambda holder: holder.end)
     for one, other in pairwise(ordered):
         release = locks.releases.get(_token(one))
@@ -146,7 +147,7 @@ def _check_holds(result: Result, holders: Sequence[Operation], locks: _Locks) ->
 
 
 def _check_turns(result: Result, holders: Sequence[Operation], locks: _Locks) -> None:
-    """The oldest key owns the lock: nobody is told so while an older one is there for sure."""
+    """Check that no client acquired the lock while an older lock key certainly existed."""
     ordered = sorted(holders, key=lambda holder: holder.answer["token"])
     for place, later in enumerate(ordered):
         for holder in ordered[:place]:
@@ -196,14 +197,14 @@ def _check_refusal(result: Result, write: Operation, locks: _Locks) -> None:
 
 
 def _check_write_order(result: Result, writes: Iterable[Operation]) -> None:
-    """Tokens rise with revisions."""
+    """Check that the tokens of fenced writes never decrease in revision order."""
     for highest, write in _steps_back(writes):
         text = f"{describe(write)} after {describe(highest)}"
         result.add("token went back", text, highest, write)
 
 
 def _count_unguarded(result: Result, operations: Iterable[Operation]) -> None:
-    """Count the writes without a guard that came out of turn: what the fence is for."""
+    """Count the unfenced writes that came out of order, which fencing would have prevented."""
     writes = by_key(each for each in operations if each.f == "unfenced" and each.is_ok)
     result.stats["unguarded_out_of_turn"] = sum(
         1 for group in writes.values() for _ in _steps_back(group)
@@ -211,7 +212,7 @@ def _count_unguarded(result: Result, operations: Iterable[Operation]) -> None:
 
 
 def _steps_back(writes: Iterable[Operation]) -> list[tuple[Operation, Operation]]:
-    """Return the writes with a lower token than one of an earlier revision, and that one."""
+    """Return (earlier write, write) for each write with a lower token than an earlier revision."""
     known: list[tuple[int, Any]] = [(each.revision, each) for each in writes if each.revision]
     highest: Operation | None = None
     found = []

@@ -1,14 +1,13 @@
-"""Users, passwords and permissions: each is a fact that changes at one moment for everybody.
+"""The auth checker: a change of password or permission takes effect atomically on all members.
 
-"This user may use that range" and "this password of that user is good" are taken as registers that
-are true or false. A grant, a revocation, a new password or a deleted user writes them. Every answer
-that a user gets reads them: what was done needed both, and a denial says that the login was good
-but the permission not there. All of them must be linearizable: so no request that was asked for
-after an acknowledged revocation is served by any member, and none after an acknowledged grant is
-denied.
+"This user may access that range" and "this password of that user is valid" are modelled as boolean
+registers, called facts. A grant, a revocation, a password change or the deletion of a user writes
+them. Every response to a user reads them: a served request implies both facts, and a denial implies
+a valid password without the permission. Each fact must be linearizable. So no member serves a
+request sent after an acknowledged revocation, or denies one sent after an acknowledged grant.
 
-A write of unknown outcome that somebody read was done by then. What was refused never shows, and
-nobody is served without a login.
+A write of unknown outcome counts as complete once a read has observed it. A refused write must
+never be visible, and no request may be served without a login.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from jepsen.model.fact import Fact, FactName, observed, written
 
 ROOT = "root"
 DONE, DENIED, BAD_LOGIN, NOBODY = "done", "denied", "bad login", "nobody"
-"""What a user can be told: the last two if the login is not good, or if there was none."""
+"""The outcomes of a user's request. The last two mean an invalid login and a missing login."""
 
 KINDS = {
     ("may", True): "served without permission",
@@ -67,7 +66,7 @@ def _asks(operation: Operation) -> str | None:
 
 
 def _seen(operations: Iterable[Operation]) -> dict[int, Operation]:
-    """Return the first read of each value, by the order of the answers."""
+    """Return, for each value, the read that completed first among those that observed it."""
     seen: dict[int, Operation] = {}
     reads = [each for each in operations if each.is_ok and (each.answer or {}).get("values")]
     for each in sorted(reads, key=lambda read: read.end):
@@ -77,7 +76,7 @@ def _seen(operations: Iterable[Operation]) -> dict[int, Operation]:
 
 
 def _settled(operation: Operation, seen: Mapping[int, Operation]) -> Operation:
-    """Return a write of unknown outcome that was read as one that was done by then."""
+    """Treat a write of unknown outcome as successful by the end of a read that observed it."""
     if operation.f != "write" or operation.is_ok or not operation.may_have_happened:
         return operation
     reader = seen.get(operation.request["value"])
@@ -119,7 +118,7 @@ def _check_facts(result: Result, operations: Sequence[Operation], deadline: Dead
 def _touched(
     operation: Operation, versions: Mapping[str, set[int]]
 ) -> Iterator[tuple[FactName, bool, bool]]:
-    """Yield each fact that an operation reads or writes, its value, and whether it writes."""
+    """Yield (fact, value, is_write) for each fact that an operation reads or writes."""
     request = operation.request
     if operation.f == "permit" and operation.may_have_happened:
         yield ("may", request["user"], request["range"]), request["may"], True

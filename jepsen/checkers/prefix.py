@@ -1,11 +1,13 @@
-"""Clusters that were brought back: what they have is a prefix of what had been written.
+"""Checks that a recovered cluster contains a prefix of the writes of its predecessor.
 
-A history has a ``cut`` wherever a cluster ended and another one began with a part of its data: a
-snapshot, or what one survivor had. The command that did it names the last entry that was kept, so
-it is known which acknowledged writes may be gone: those behind it, and these must be gone. Where no
-number is known for a store, reads tell what was kept, and nothing may be missing that was written
-before something that is there. This holds between the stores too, for all come from one moment.
-Between two cuts the sets are held to everything that ``set_full`` asks.
+A history has a ``cut`` wherever a cluster ended and a new one started from part of its data: a
+snapshot, or the log of one survivor. The recovery command reports the last entry that it kept.
+Acknowledged writes up to that entry must be present, and later ones must be gone. If no such number
+is known for a store, reads reveal what was kept, and no write may be missing that preceded a
+surviving write. This also holds across stores, because all of them are recovered to the same
+moment.
+
+Between two cuts, the sets must pass all checks of ``set_full``.
 """
 
 from __future__ import annotations
@@ -26,9 +28,9 @@ BROUGHT_ALONG = "kept"
 
 @dataclass(frozen=True)
 class Cut:
-    """The end of a cluster; ``last`` has the order number of the last write kept, by store.
+    """The end of one cluster. ``last`` is the position of the last write that was kept, per store.
 
-    ``had`` is the least that this must be: who was asked to keep it had come so far before.
+    ``had`` is a lower bound for ``last``: the source of the recovery had reached that position.
     """
 
     index: int
@@ -37,9 +39,9 @@ class Cut:
 
 
 def check_prefix(operations: Sequence[Operation], events: Iterable[Event]) -> Result:
-    """Check sets of several stores over every cut of a history.
+    """Check the sets of several stores across every cut of a history.
 
-    ``extra.order`` of an acknowledged ``add`` is its place among the writes of its store.
+    ``extra.order`` of an acknowledged ``add`` is its position among the writes of its store.
     """
     result = Result("prefix")
     cuts = list(find_cuts(events))
@@ -64,7 +66,7 @@ def find_cuts(events: Iterable[Event]) -> Iterator[Cut]:
 
 
 def _era(operations: Sequence[Operation], start: int, end: int) -> list[Operation]:
-    """Return what was asked between two cuts; nobody knows what came of answers from beyond."""
+    """Return the operations invoked between two cuts. Those that completed later become unknown."""
     asked = [each for each in operations if start < each.start < end]
     return [
         each if each.completion is None or each.completion.index < end else _turned(each, INFO)
@@ -73,7 +75,7 @@ def _era(operations: Sequence[Operation], start: int, end: int) -> list[Operatio
 
 
 class _Crossing:
-    """What became of every write at one cut."""
+    """Decides which writes survived one cut, and checks that they form a prefix."""
 
     def __init__(
         self, cut: Cut, adds: Sequence[Operation], after: Sequence[Operation], result: Result
@@ -87,7 +89,7 @@ class _Crossing:
                 self._seen[read.key].update(read.answer)
 
     def settle(self) -> list[Operation]:
-        """Return the writes as the next cluster has to know them."""
+        """Return the writes with the outcomes that apply to the next cluster; lost writes fail."""
         for store, least in self._cut.had.items():
             if self._cut.last.get(store, least) < least:
                 text = f"{store} was kept up to {self._cut.last[store]}, but had come to {least}"
@@ -112,7 +114,7 @@ class _Crossing:
         ]
 
     def _is_kept(self, add: Operation) -> bool | None:
-        """Tell whether an acknowledged write must be there; None if nothing tells."""
+        """Return whether an acknowledged write must have survived; None without evidence."""
         if add.extra.get(BROUGHT_ALONG):
             return True
         last = self._cut.last.get(add.key or "")
@@ -141,19 +143,19 @@ class _Crossing:
 
 
 def _turned(operation: Operation, kind: str) -> Operation:
-    """Return an operation with another outcome."""
+    """Return a copy of an operation with the outcome ``kind``."""
     assert operation.completion is not None
     return replace(operation, completion=replace(operation.completion, type=kind))
 
 
 def _brought_along(add: Operation) -> Operation:
-    """Return a write without its number, which meant something to the cluster that has ended."""
+    """Mark a write as inherited, and drop its position, which applied only to the old cluster."""
     assert add.completion is not None
     return replace(add, completion=replace(add.completion, extra={BROUGHT_ALONG: True}))
 
 
 def _add(result: Result, found: Result) -> None:
-    """Add what was found between two cuts."""
+    """Merge the result for one period between cuts into ``result``."""
     result.operations += found.operations
     result.violations += found.violations
     result.seconds += found.seconds

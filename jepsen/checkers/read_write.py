@@ -1,4 +1,4 @@
-"""Transactions that read and write unique values: revisions show the order of the writes."""
+"""The checker for transactions that read and write unique values, ordered by their revisions."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def check_read_write(operations: Sequence[Operation]) -> Result:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """What a transaction saw of a key before it wrote it; ``revision`` 0 if there was nothing."""
+    """A transaction's read of a key before writing it. ``revision`` is 0 for a missing key."""
 
     key: str
     value: Any
@@ -76,13 +76,16 @@ class _Registers:
                 self._result.add("two writes at one revision", text, other, operation)
 
     def _add_version(self, operation: Operation, read: Read) -> None:
-        """Learn from a read who wrote a version; the writer may never have had an answer."""
+        """Infer the writer of a version from a read.
+
+        That writer may never have received a response.
+        """
         writer = self.writer.get((read.key, read.value))
         if writer is None or writer.type == FAIL or not read.revision:
             return
         known = self.versions.setdefault(read.key, {}).setdefault(read.revision, writer)
         if writer.revision is None and known is writer:
-            # It happened, so all of it did, at this revision.
+            # The transaction committed, so all of its writes are at this revision.
             for key in writes(writer):
                 self.versions.setdefault(key, {}).setdefault(read.revision, writer)
         wrong = writer.revision is not None and writer.revision != read.revision
@@ -106,7 +109,7 @@ class _Registers:
         return 0 if writer is None or writer.revision is None else writer.revision
 
     def check_reads(self) -> None:
-        """Find what is wrong with single reads and with pairs of updates."""
+        """Report lost updates and the anomalies that a single read shows."""
         updates: dict[tuple[str, int], Operation] = {}
         for operation in self._answered:
             self._check_internal(operation)
@@ -145,7 +148,9 @@ class _Registers:
             self._result.add("G1b", text, operation, writer)
 
     def check_revisions(self) -> None:
-        """Hold revisions to real time, and every read to the newest version at its revision."""
+        """Check revisions against real time, and that each read saw the newest version at its
+        revision.
+        """
         told = [(each, bool(writes(each))) for each in told_revisions(self._answered)]
         check_order(self._result, told)
         orders = {key: sorted(versions) for key, versions in self.versions.items()}
@@ -162,7 +167,7 @@ class _Registers:
                     self._result.add("wrong at its revision", brief(text, 600), operation)
 
     def graph(self) -> Graph:
-        """Return the graph over ``nodes``."""
+        """Return the dependency graph over ``nodes``."""
         graph = Graph(len(self.nodes))
         place = {operation.start: node for node, operation in enumerate(self.nodes)}
         following: dict[tuple[str, int], int] = {}

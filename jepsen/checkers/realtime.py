@@ -1,4 +1,4 @@
-"""The order of revisions against the order of time."""
+"""Checks that the order of revisions is consistent with real time."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from jepsen.history import NEVER, Operation
 
 
 def position(operation: Operation, *, writes: bool) -> int:
-    """Return the place of an answered operation in the only order that its revision allows."""
+    """Return an operation's rank in revision order. A write precedes reads of its revision."""
     assert operation.revision is not None
     return 2 * operation.revision + (0 if writes else 1)
 
 
 class Floor:
-    """The newest revision that anybody had been told, as a function of time."""
+    """The highest position that a completed operation had reached, at each history index."""
 
     def __init__(self, told: Iterable[tuple[int, int, Operation]]) -> None:
-        """Take (index of the completion, position, operation) of the answered operations."""
+        """Take (completion index, position, operation) for each successful operation."""
         self._ends: list[int] = []
         self._highest: list[tuple[int, Operation]] = []
         for end, place, operation in sorted(told, key=lambda each: each[0]):
@@ -28,13 +28,13 @@ class Floor:
                 self._highest.append((place, operation))
 
     def before(self, index: int) -> tuple[int, Operation | None]:
-        """Return the highest position told before an event, and the operation that told it."""
+        """Return the highest position completed before event ``index``, and its operation."""
         count = bisect_right(self._ends, index)
         return self._highest[count - 1] if count else (0, None)
 
 
 def told_revisions(operations: Iterable[Operation]) -> Iterator[Operation]:
-    """Yield the linearizable operations that were answered with a revision."""
+    """Yield the linearizable operations whose response has a revision."""
     for each in operations:
         if each.revision is not None and not each.serializable:
             yield each
@@ -43,10 +43,10 @@ def told_revisions(operations: Iterable[Operation]) -> Iterator[Operation]:
 def check_order(
     result: Result, answered: Iterable[tuple[Operation, bool]], *, kind: str = "real-time order"
 ) -> Floor:
-    """Add a violation for each operation that took effect before one that had ended already.
+    """Report each operation that took effect before another one that had already completed.
 
-    Takes linearizable operations with a revision, and whether each made its revision. Two
-    writes of one revision are a violation too.
+    ``answered`` pairs each linearizable operation with whether it created its revision. Two writes
+    at the same revision are also a violation.
     """
     placed = [(each, position(each, writes=writes), writes) for each, writes in answered]
     floor = Floor((each.end, place, each) for each, place, _ in placed if each.end != NEVER)

@@ -1,4 +1,4 @@
-"""What a checker says about a history."""
+"""The result of a checker, and functions on operations that all checkers use."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Any
 from jepsen.history import NEVER, Operation
 
 SHOWN_OF_A_KIND = 8
-"""A checker keeps this many violations of each kind and counts the others."""
+"""A result stores this many violations of each kind and only counts the rest."""
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """One broken promise: its name, what is wrong in words, and the events that prove it."""
+    """One violated guarantee: its kind, a description, and the events that prove it."""
 
     kind: str
     message: str
@@ -28,7 +28,7 @@ class Violation:
 
 @dataclass(slots=True)
 class Result:
-    """The verdict of one checker; ``undecided`` says why it has none, and then it is a failure."""
+    """The verdict of one checker. ``undecided`` says why it has none, which fails the run."""
 
     checker: str
     operations: int = 0
@@ -40,12 +40,12 @@ class Result:
 
     @property
     def violation_count(self) -> int:
-        """How many violations were found, kept or not."""
+        """The number of violations found, including those that were only counted."""
         return sum(self.counts.values())
 
     @property
     def valid(self) -> bool | str:
-        """True, False or "unknown"; a violation found stands even if the rest is undecided."""
+        """True, False or "unknown". A violation makes it False even if the rest is undecided."""
         if self.counts:
             return False
         return "unknown" if self.undecided else True
@@ -53,7 +53,7 @@ class Result:
     def add(
         self, kind: str, message: str, *involved: Operation, indexes: Iterable[int] = ()
     ) -> None:
-        """Add a violation, proved by operations and by events."""
+        """Add a violation, with the operations and event indexes that prove it."""
         self.counts[kind] = self.counts.get(kind, 0) + 1
         if self.counts[kind] <= SHOWN_OF_A_KIND:
             found = events_of(involved) | set(indexes)
@@ -79,14 +79,14 @@ class Result:
 
 
 class Deadline:
-    """The end of the time that a checker may take."""
+    """The time by which a checker must finish."""
 
     def __init__(self, time_limit_s: float) -> None:
         self.time_limit_s = time_limit_s
         self._end_s = time.monotonic() + time_limit_s
 
     def passed(self) -> bool:
-        """Return whether the time is over."""
+        """Return whether the deadline has passed."""
         return time.monotonic() > self._end_s
 
 
@@ -101,7 +101,7 @@ def events_of(operations: Iterable[Operation]) -> set[int]:
 
 
 def describe(operation: Operation) -> str:
-    """Return one line that tells a reader what an operation was and what it was told."""
+    """Return a one-line description of an operation's request and response."""
     answer = operation.type if operation.answer is None else f"{operation.type} {operation.answer}"
     revision = "" if operation.revision is None else f" at revision {operation.revision}"
     key = "" if operation.key is None else f" {operation.key}"
@@ -128,5 +128,5 @@ def by_key(operations: Iterable[Operation]) -> Mapping[str, list[Operation]]:
 
 
 def ended_before(one: Operation, other: Operation) -> bool:
-    """Return whether one operation was over when the other began."""
+    """Return whether the first operation completed before the second was invoked."""
     return one.end != NEVER and one.end < other.start

@@ -1,9 +1,9 @@
-"""Feeds that resume at any position on any member deliver exactly what was committed.
+"""Checks that a feed resumed at any position on any member delivers exactly what was committed.
 
-The final read of a database gives the order of its transactions. From it follows the one correct
-stream for each table filter: the matching rows of each transaction, then a marker for its end.
-Every position that a feed returns is an offset into that stream, and a feed that resumes there must
-continue with the next item.
+The final read of a database gives the order of its transactions. That order determines the one
+correct stream for each table filter: the matching rows of each transaction, followed by an end
+marker. Every position that a feed returns is an offset into that stream, and a feed that resumes
+there must continue with the next item.
 """
 
 from __future__ import annotations
@@ -83,13 +83,13 @@ class _Stream:
         self.is_read_to_the_end = False
 
     def check(self, follow: Operation) -> None:
-        """Check one feed. The one that returned its starting position must have been checked."""
+        """Check one feed. The feed that returned its starting position must be checked first."""
         result, since = self._result, follow.request["since"]
         if follow.answer["refusal"]:
             result.add("valid position refused", f"{since}: {follow.answer['refusal']}", follow)
         offset = 0 if follow.request["is_start"] else self._offsets.get(since)
         for response in follow.answer["responses"]:
-            if offset is None:  # behind a violation that is already reported
+            if offset is None:  # follows a violation that is already reported
                 return
             result.operations += 1
             if response["position"] < since:
@@ -99,7 +99,7 @@ class _Stream:
             self._check_silence(follow, offset)
 
     def _advance(self, follow: Operation, offset: int, response: Any) -> int | None:
-        """Return the offset behind a response; None after reporting that it is wrong."""
+        """Return the offset after a response, or report a violation and return None."""
         received: list[Item] = [tuple(row) for row in response["rows"] or ()]
         before = received[-1:] or self._items[max(0, offset - 1) : offset]
         if not response["more"] and before and before[0][1] != END:
@@ -127,7 +127,7 @@ class _Stream:
         self._result.add(kind, f"received {item}, expected {expected}", follow)
 
     def _check_heartbeat(self, follow: Operation, offset: int) -> None:
-        """A heartbeat comes behind all that was acknowledged before the feed was opened."""
+        """Check that a heartbeat follows all writes acknowledged before the feed opened."""
         due = self._due[bisect_left(self._acknowledged_at, follow.start)]
         if offset < due:
             text = f"{follow.node} sent a heartbeat before {self._items[offset]}"
@@ -135,7 +135,7 @@ class _Stream:
         self.is_read_to_the_end |= offset >= self._due[-1]
 
     def _check_silence(self, follow: Operation, offset: int) -> None:
-        """An open feed delivers the next acknowledged transaction in time, or ends."""
+        """Check that an open feed delivered the next acknowledged transaction in time."""
         index = bisect_right(self._acknowledged, offset, key=lambda entry: entry[1])
         if index == len(self._acknowledged):
             return

@@ -27,7 +27,7 @@ TOLERANCE_S = 2.0
 WINDOW_MARGIN_S = 1.0
 """A moment this far from both ends of a listed window must be recoverable."""
 MIN_SHARE = 0.5
-"""The least share of final rewinds that succeed, and of acknowledged writes in final windows."""
+"""The minimum share of final rewinds that succeed, and of acknowledged writes in final windows."""
 
 
 def to_ranges(elements: Iterable[int]) -> list[list[int]]:
@@ -117,7 +117,7 @@ class _Checker:
         return timelines
 
     def check_inheritance(self) -> None:
-        """Find what each timeline began with, and check it against the previous timeline."""
+        """Find the elements that each timeline inherited, and check them against its parent."""
         observations = [(read.extra["cluster"], read) for read in self._answered("read")]
         observations += [(each.answer["cluster"], each) for each in self._answered("rewind")]
         for timeline in self._timelines[1:]:
@@ -260,7 +260,7 @@ class _Checker:
                     self._check_positions(parent, timeline.inherited, listing, position, position)
 
     def check_coverage(self) -> None:
-        """Leave the verdict open if too little was recoverable for the checks to mean anything."""
+        """Leave the result undecided if too little was recoverable to prove anything."""
         rewinds = [each for each in self._operations if each.f == "rewind"]
         final = Counter(each.is_ok for each in rewinds if each.extra.get("is_final"))
         windows = self._listings[-1].answer if self._listings else []

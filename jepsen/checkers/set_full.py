@@ -1,10 +1,10 @@
-"""Sets that only grow: what became of every element, after Jepsen's set-full.
+"""The checker for grow-only sets, modelled on Jepsen's set-full.
 
-An element is known from the moment at which its addition was acknowledged, or at which a read
-that saw it ended. A linearizable read that begins later must contain it. If some read lacks a
-known element and a later read has it, the first was **stale**; if no later read has it, the
-element is **lost**. An element that was acknowledged but that no read could have seen is
-**never read**: it proves nothing, and is only counted.
+An element is known once its add was acknowledged or a read that contained it completed. Every
+linearizable read that starts later must contain it. If a read lacks a known element and a later
+read has it, the first read was **stale**. If no later read has it, the element is **lost**. An
+acknowledged element that no read could have observed is **never read**; it proves nothing and is
+only counted.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from jepsen.history import FAIL, OK, Operation
 
 
 def check_sets(operations: Sequence[Operation]) -> Result:
-    """Check every set of a history; reads that may be stale must not invent elements."""
+    """Check every set of a history. Even a read that may be stale must not invent elements."""
     result = Result("set-full")
     began_s = time.monotonic()
     counts: Counter[str] = Counter()
@@ -46,7 +46,7 @@ class _OneSet:
         self._reads = [each for each in operations if each.f == "read" and each.is_ok]
 
     def check(self) -> None:
-        """Judge every read, then every element that was missing from one."""
+        """Check the contents of every read, then classify each element that a read lacked."""
         for read in self._reads:
             self._check_contents(read)
         missing = self._missing()
@@ -72,7 +72,7 @@ class _OneSet:
                 self._report("aborted", element, "read though its addition was refused", add, read)
 
     def _missing(self) -> dict[Any, list[Operation]]:
-        """Return, for each element, the linearizable reads that lack it but began too late to."""
+        """Return, for each element, the linearizable reads that lack it although it was known."""
         moments: list[tuple[int, int, Operation]] = [
             (add.end, 0, add) for add in self._adds.values() if add.type == OK
         ]

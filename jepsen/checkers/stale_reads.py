@@ -1,4 +1,4 @@
-"""Serializable reads: they may be old, but show the store as it was at the revision they name."""
+"""Checks that a serializable read, however stale, shows the store at the revision it reports."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from jepsen.history import FAIL, Operation
 
 
 def check_stale_registers(result: Result, operations: Sequence[Operation]) -> None:
-    """Add a violation for each serializable read of a register that was never true.
+    """Add a violation for each serializable read of a register that shows an impossible state.
 
-    Counts these reads, and those older than an answer that had been given before they began.
+    Also count the serializable reads, and those that missed a write acknowledged before they began.
     """
     for group in by_key(operations).values():
         writes = {
@@ -72,7 +72,7 @@ def _may_be_written(group: Sequence[Operation], read: Operation) -> bool:
 
 
 def check_sets_at_revisions(result: Result, operations: Sequence[Operation]) -> None:
-    """Add a violation for each read of a set, serializable or not, that is not its revision's."""
+    """Add a violation for each read of a set that differs from the set at the read's revision."""
     for name, group in by_key(operations).items():
         added = {
             each.request: each for each in group if each.f == "add" and each.revision is not None
@@ -91,5 +91,5 @@ def check_sets_at_revisions(result: Result, operations: Sequence[Operation]) -> 
 
 
 def count(result: Result, name: str) -> None:
-    """Add one to a figure of a result."""
+    """Increment a counter in the statistics of a result."""
     result.stats[name] = result.stats.get(name, 0) + 1

@@ -1,4 +1,4 @@
-"""Reads that may be stale by a bounded time: what was acknowledged before that must be in them."""
+"""Checks that a bounded-staleness read contains every write acknowledged before its bound."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Watches: ordered, unique, atomic, complete, resumable, bookmarkable, with the right past.
+"""Checks that watches are ordered, unique, atomic, complete, resumable and bookmarkable.
 
-The truth is the replay of all writes (see whole_store.py), to which the events that watchers saw
-are evidence. Where the replay fails, the union of what the watchers saw takes its place, so that
-watchers are at least held to each other, and the failure of the replay is reported as well.
+It also checks ``prev_kv``. The expected events come from a replay of all writes (see
+whole_store.py), which uses the watch events as evidence. If the replay fails, that failure is
+reported, and the union of all delivered events takes its place. The watchers are then at least
+checked against each other.
 """
 
 from __future__ import annotations
@@ -20,17 +21,17 @@ from jepsen.history import NEMESIS, NEVER, Event, Operation
 from jepsen.model.store import Change, Pair, Store, in_range
 
 EventKey = tuple[int, str]
-"""The revision and the key of an event: there is one event for each."""
+"""The revision and the key, which together identify a watch event."""
 
 
 @dataclass(slots=True)
 class Truth:
-    """What happened: events in order, and the key's pair before and after each."""
+    """The events that a watch should deliver, in order, with each key's pair before and after."""
 
     order: list[EventKey] = field(default_factory=list)
     changes: dict[EventKey, Change] = field(default_factory=dict)
     places: dict[EventKey, int] = field(default_factory=dict)
-    """The place of each event within its revision, if it is known."""
+    """The position of each event within its revision, if known."""
     knows_past: bool = True
 
     def between(self, low: int, high: int) -> list[EventKey]:
@@ -40,7 +41,7 @@ class Truth:
 
 
 def truth_of_store(store: Store) -> Truth:
-    """Return all that a replay explained; events of one revision in the order of its ops."""
+    """Return the events of a replayed store. Within a revision they follow the order of the ops."""
     truth = Truth()
     for revision in sorted(store.changes):
         for place, change in enumerate(store.changes[revision]):
@@ -52,7 +53,7 @@ def truth_of_store(store: Store) -> Truth:
 
 
 def truth_of_watchers(watches: Iterable[Operation]) -> Truth:
-    """Return the union of what watchers saw."""
+    """Return the union of the events that all watches delivered."""
     truth = Truth(knows_past=False)
     for watch in watches:
         for event in watch_events(watch):
@@ -65,9 +66,9 @@ def truth_of_watchers(watches: Iterable[Operation]) -> Truth:
 def check_watches(
     operations: Sequence[Operation], events: Iterable[Event] = (), *, time_limit_s: float = 60.0
 ) -> Result:
-    """Check every watch of a history against its writes, and the writes themselves.
+    """Check the writes of a history, and every watch against them.
 
-    ``events`` is the whole history, which tells what fault injection compacted.
+    ``events`` is the complete history, which includes the compactions that a nemesis requested.
     """
     began_s = time.monotonic()
     replay = Replay(operations, time_limit_s=time_limit_s)
@@ -90,7 +91,7 @@ def check_watches(
 def find_compactions(
     operations: Iterable[Operation], events: Iterable[Event]
 ) -> list[tuple[int, int]]:
-    """Return (index of the request, revision) of every compaction that was asked for."""
+    """Return (history index, revision) for every requested compaction."""
     by_clients = [(each.start, int(each.request)) for each in operations if each.f == "compact"]
     by_faults = [
         (event.index, int(event.value["detail"]))
@@ -101,7 +102,7 @@ def find_compactions(
 
 
 class OneWatch:
-    """The check of one watch, response by response."""
+    """Checks the responses of one watch."""
 
     def __init__(
         self,
@@ -126,7 +127,7 @@ class OneWatch:
         self.delivered = 0
 
     def check(self) -> None:
-        """Go through the responses, then compare the whole with the truth."""
+        """Check each response, then check that no expected event is missing."""
         canceled = False
         for response in self._watch.answer.get("responses", ()):
             kind = response["kind"]
@@ -200,7 +201,7 @@ class OneWatch:
                 self._report("prev_kv not asked for", brief(event))
             return
         if shown is None:
-            # A pair from before a compaction may be gone.
+            # A compaction may have removed the previous pair.
             if before is not None and self._compacted < key[0] - 1:
                 self._report("prev_kv missing", f"{key}: {before}")
         elif before is None or Pair.from_json(shown) != before:
@@ -229,7 +230,7 @@ class OneWatch:
             self._report("canceled for a compaction", text)
 
     def _check_complete(self) -> None:
-        """Everything that matches between the start and the newest sign must have come."""
+        """Check that the watch delivered every matching event up to its last revision."""
         low = self._start or self._implicit_start()
         until = int(self._watch.extra.get("until") or 0)
         high = max([self._bookmark, until, *(revision for revision, _ in self._seen[-1:])])
@@ -242,7 +243,7 @@ class OneWatch:
             self._report("not complete", text + brief(missing))
 
     def _implicit_start(self) -> int | None:
-        """Return where a watch from now on began: after its creation, or at its first event."""
+        """Infer the start revision of a watch from its creation or its first event."""
         if self._created_at is None:
             return None
         first = [revision for revision, _ in self._seen[:1]]

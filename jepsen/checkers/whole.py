@@ -1,4 +1,4 @@
-"""Large transactions: each marks every row with its number, and no reader may see two numbers."""
+"""Checks that large transactions are atomic: each stamps every row, and a read sees one stamp."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from jepsen.history import Operation
 
 
 def check_whole(operations: Sequence[Operation], *, rows: int) -> Result:
-    """Check that every read saw whole transactions only.
+    """Check that no read saw part of a transaction.
 
-    ``extra.marks`` of an answer has, for each read, the least and the greatest number on any row,
-    the number of rows, and the number of the newest transaction that the same read saw.
+    For each read, ``extra.marks`` of the response holds the minimum and maximum stamp over all
+    rows, the number of rows, and the number of the newest transaction that the read saw.
     """
     result = Result("whole")
     for operation in operations:

@@ -1,11 +1,13 @@
-"""Strict serializability of the whole store, by replaying it in the order of its revisions.
+"""Checks strict serializability of the whole store by replaying it in revision order.
 
-etcd answers with the revision of the store, and each write makes one: the answers name the only
-order in which the operations can have happened. So the check is exact: the operations are
-replayed in that order against the model, every response is compared in full, and the order is
-held against real time. A revision that no answer names was made by a request of unknown outcome;
-which one is searched for among those that were asked early enough and agree with every pair that
-anybody saw (see evidence.py).
+Every etcd response carries the revision of the store, and every write creates a revision. The
+responses therefore determine the only possible order of the operations, and the check is exact. It
+replays the operations in that order on the model, compares every response in full, and checks the
+order against real time.
+
+A revision that no response accounts for was written by a request of unknown outcome. The replay
+searches for that request among those that were sent early enough and agree with every observed pair
+(see evidence.py).
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ MAX_STEPS = 2_000_000
 
 @dataclass(slots=True)
 class Failure:
-    """Why the replay could not go on."""
+    """The reason why the replay could not continue."""
 
     revision: int
     kind: str
@@ -36,14 +38,14 @@ class Failure:
 
 @dataclass(slots=True)
 class Request:
-    """An operation with its request in general form."""
+    """An operation together with its request, normalized to a transaction."""
 
     operation: Operation
     txn: Txn
 
     @property
     def wrote(self) -> bool:
-        """Whether the answer says that the store was changed."""
+        """Whether the response shows that the store changed."""
         answer = self.operation.answer
         if not answer or not self.txn.may_write:
             return False
@@ -55,7 +57,7 @@ class Request:
 
 
 class Replay:
-    """The replay of one history; afterwards ``store`` holds all revisions that it explained."""
+    """Replays one history. Afterwards, ``store`` holds all revisions that could be explained."""
 
     def __init__(self, operations: Sequence[Operation], *, time_limit_s: float = 60.0) -> None:
         self._began_s = time.monotonic()
@@ -101,7 +103,7 @@ class Replay:
         return result
 
     def _sort(self, operations: Sequence[Operation]) -> Floor:
-        """Put every operation where the replay will look for it; checks the order of time."""
+        """Index the operations by revision, and check their order against real time."""
         ordered: list[tuple[Operation, bool]] = []
         for operation in operations:
             if operation.f not in KV or not operation.may_have_happened:
@@ -127,7 +129,9 @@ class Replay:
         return check_order(self.result, ordered)
 
     def _pin(self, operations: Sequence[Operation]) -> None:
-        """Tie an unknown write to a revision if nobody else can have written what was seen."""
+        """Assign a write of unknown outcome to a revision if only it can have written an observed
+        pair.
+        """
         putters: dict[tuple[str, str], list[Request]] = {}
         for request in self._unknown:
             for op in (*request.txn.success, *request.txn.failure):
@@ -173,7 +177,7 @@ class Replay:
         self.complete = True
 
     def _options(self, revision: int) -> Iterator[Request]:
-        """Yield the writes that may have made a revision, the likeliest first."""
+        """Yield the writes that may have created a revision, the most likely first."""
         known = self._writes.get(revision)
         if known is not None:
             yield known
@@ -204,7 +208,7 @@ class Replay:
                 (change.key, None if change.after is None else change.after.value)
                 for change in changes
             )
-            # Unknown writes with the same effect here can stand for each other later.
+            # Unknown writes that have the same effect here are interchangeable later.
             if changes and effect not in tried:
                 tried.add(effect)
                 yield request
@@ -226,7 +230,7 @@ class Replay:
         self._fail(revision, kind, f"no request explains revision {revision}: {shown}", *culprits)
 
     def _take(self, request: Request, revision: int) -> bool:
-        """Apply a write as a revision, unless something contradicts it."""
+        """Apply a write as ``revision`` and return True, unless an observation contradicts it."""
         if self.result.undecided is not None:
             return False
         self._steps += 1
@@ -277,7 +281,7 @@ class Replay:
                 return False
         changed = {each.key for each in self.store.changes[revision]}
         for key in self._evidence.deletes.get(revision, ()):
-            # A request that was only guessed must also be the one that deleted it.
+            # A guessed request must itself have deleted the key.
             if self.store.get(key) is not None or not (writer.is_ok or key in changed):
                 message = f"{key!r} was seen deleted at {revision}, but not by the model"
                 self._fail(revision, "wrong pair", message, writer)
@@ -285,7 +289,7 @@ class Replay:
         return True
 
     def _reads_agree(self, revision: int) -> bool:
-        """Return whether the reads answered at the newest revision are what the model answers."""
+        """Return whether the reads at the newest revision match the model's responses."""
         for request in self._reads.get(revision, ()):
             held, responses, changes = self.store.apply(request.txn, revision + 1)
             if changes:
@@ -295,12 +299,12 @@ class Replay:
         return True
 
     def _fail(self, revision: int, kind: str, message: str, *operations: Operation) -> None:
-        """Keep the furthest reason for which a replay ended."""
+        """Record a failure, keeping only the one at the highest revision."""
         if self._failure is None or revision >= self._failure.revision:
             self._failure = Failure(revision, kind, message, operations)
 
     def _check_stale_reads(self) -> None:
-        """A read may be old, but it cannot show what had not been asked for when it ended."""
+        """Check that no read shows a write that was invoked after the read completed."""
         for revision, requests in self._reads.items():
             writer = self.writers.get(revision)
             for request in requests:
@@ -310,9 +314,10 @@ class Replay:
 
 
 def _earliest_shown(operations: Sequence[Operation], target: int) -> list[Operation | None]:
-    """Return, by revision, the answer that was the first to tell of it or of a later one.
+    """Return, for each revision, the first operation that reported it or a later revision.
 
-    Serializable reads count: what they show was asked for before they ended.
+    Serializable reads count too, because the writes that they show were invoked before they
+    completed.
     """
     shown: list[Operation | None] = [None] * (target + 2)
     for operation in operations:

@@ -1,1 +1,1 @@
-"""Reference models: what a correct store answers."""
+"""Reference models, which compute the responses of a correct store."""

@@ -1,4 +1,4 @@
-"""One database name: whether the database exists, its quota, and the value stored in it."""
+"""The model of one database name: whether the database exists, its quota, and its value."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OBSERVATIONS = frozenset({"list", "read", "grow"})
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """A database, or its absence."""
+    """The state of one database name."""
 
     exists: bool = False
     quota_bytes: int = 0
@@ -25,7 +25,7 @@ class State:
 
 
 class NamedDatabase:
-    """The sequential specification of the calls on one name; see jepsen/README.md for them."""
+    """The sequential specification of the calls on one name, which jepsen/README.md lists."""
 
     def __init__(self, name: str) -> None:
         self._name = name

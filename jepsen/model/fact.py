@@ -1,4 +1,4 @@
-"""Something that is true or not, and false at first; answers tell which."""
+"""The model of a fact: a boolean register that is initially false."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ FactName = tuple[str, str, str | int]
 
 
 class Fact:
-    """A register of one truth value."""
+    """The sequential specification of a boolean register."""
 
     def initial(self) -> Hashable:
         """Return the state before the first operation."""
         return False
 
     def call(self, operation: Operation) -> Call | None:
-        """Return None: what an operation says of a fact is for its caller to know."""
+        """Return None. The caller builds the calls with ``write_call`` and ``read_call``."""
 
     def step(self, state: bool, call: Call) -> Hashable | None:
-        """Return the state after a call; None if the call could not answer so."""
+        """Return the state after a call, or None if the call's response is impossible."""
         if call.observes:
             return state if call.answer == state else None
         if not call.returns and call.request == state:
@@ -30,7 +30,7 @@ class Fact:
 
 
 def written(operation: Operation, value: bool) -> Call:
-    """Return an operation that makes a fact true or false, or may do so any time later."""
+    """Return a call that sets a fact to ``value``, or may do so later if its outcome is unknown."""
     return Call(
         operation=operation,
         f="write",
@@ -45,7 +45,7 @@ def written(operation: Operation, value: bool) -> Call:
 
 
 def observed(operation: Operation, value: bool) -> Call:
-    """Return an answered operation that tells whether a fact was true."""
+    """Return a call that observed ``value`` as the state of a fact."""
     return Call(
         operation=operation,
         f="read",

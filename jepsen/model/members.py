@@ -1,4 +1,4 @@
-"""The membership of a cluster as a set."""
+"""The model of a cluster's membership."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Members = frozenset[tuple[str, bool]]
 
 
 class Membership:
-    """The state is the set of (peer, learner); peers that are added are named by the client."""
+    """The sequential specification of membership. The state is a set of (peer, is_learner)."""
 
     def __init__(self, initial: Iterable[tuple[str, bool]]) -> None:
         self._initial: Members = frozenset(initial)
@@ -21,7 +21,7 @@ class Membership:
         return self._initial
 
     def call(self, operation: Operation) -> Call | None:
-        """Return the call of an operation; None if the operation says nothing."""
+        """Convert an operation to a call; None if it does not constrain the order."""
         unknown = operation.type == INFO
         if operation.f == "list" and (unknown or operation.serializable):
             return None
@@ -38,7 +38,7 @@ class Membership:
         )
 
     def step(self, state: Members, call: Call) -> Hashable | None:
-        """Return the members after a call; None if it is impossible."""
+        """Return the members after a call, or None if the call is impossible in this state."""
         if call.f == "list":
             listed = frozenset((member["peer"], bool(member["learner"])) for member in call.answer)
             return state if listed == state else None

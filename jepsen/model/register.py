@@ -1,4 +1,4 @@
-"""One key as a register with compare-and-swap, without and with etcd's revisions."""
+"""Models of one key as a compare-and-swap register, with and without etcd's revisions."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ from jepsen.history import INFO, Operation
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """An operation as a model sees it.
+    """An operation in the form that models and the linearizability search use.
 
-    ``rank`` is the place in the order of revisions, if the answer tells it. ``returns`` is
-    false if the outcome is unknown. A call that ``observes`` changes the state in no case. Calls
-    with equal ``twin`` do the same.
+    ``rank`` is its position in revision order, if the response reveals it. ``has_response`` is
+    false if the outcome is unknown. Calls with the same ``effect_key`` have the same effect.
     """
 
     operation: Operation
@@ -30,19 +29,19 @@ class Call:
 
 
 class Model(Protocol):
-    """A sequential specification: states are hashable values."""
+    """A sequential specification whose states are hashable values."""
 
     def initial(self) -> Hashable:
         """Return the state before the first operation."""
 
     def call(self, operation: Operation) -> Call | None:
-        """Return the call of an operation; None if the operation says nothing."""
+        """Convert an operation to a call; None if it does not constrain the order."""
 
     def step(self, state: Any, call: Call) -> Hashable | None:
-        """Return the state after a call; None if the call could not answer so in this state.
+        """Return the state after a call, or None if its response is impossible in this state.
 
-        The initial state must not be None, and a call of unknown outcome that would change
-        nothing returns None too: trying it is useless.
+        No state may be None. A call of unknown outcome that would change nothing also returns None,
+        because the search gains nothing by trying it.
         """
 
 
@@ -57,7 +56,7 @@ def write_rank(revision: int | None) -> int | None:
 
 
 def register_call(operation: Operation) -> Call | None:
-    """Return a register operation as a call; None for reads that may be stale or unanswered."""
+    """Convert a register operation to a call; None for a serializable or unanswered read."""
     unknown = operation.type == INFO
     if operation.f == "read" and (unknown or operation.serializable):
         return None
@@ -77,18 +76,18 @@ def register_call(operation: Operation) -> Call | None:
 
 
 class Register:
-    """A register of which only the values are known; the state is (value,)."""
+    """The model of a register without revisions. The state is the tuple (value,)."""
 
     def initial(self) -> Hashable:
         """Return the state of a key that was never written."""
         return (None,)
 
     def call(self, operation: Operation) -> Call | None:
-        """Return the call of an operation; None if the operation says nothing."""
+        """Convert an operation to a call; None if it does not constrain the order."""
         return register_call(operation)
 
     def step(self, state: tuple[Any], call: Call) -> Hashable | None:
-        """Return the state after a call; None if it is impossible."""
+        """Return the state after a call, or None if the call is impossible in this state."""
         (value,) = state
         if call.f == "read":
             return state if call.answer == value else None
@@ -102,7 +101,7 @@ class Register:
 
 @dataclass(frozen=True, slots=True)
 class Versioned:
-    """A key: its value, its mod revision (or the least it can be), and the store's revision."""
+    """A key's value, its mod revision (exact or a lower bound), and the last seen revision."""
 
     value: Any
     mod: int
@@ -111,10 +110,10 @@ class Versioned:
 
 
 class RevisionRegister:
-    """A key of etcd: each answer tells the revision of the store at that moment.
+    """The model of an etcd key, where each response carries the revision of the store.
 
-    A write takes a revision above all that were seen before; a read or a failed swap answers at
-    a revision not below them, and its ``mod_revision`` names the write that it saw.
+    A write gets a revision above all revisions seen so far. A read or a failed swap reports a
+    revision at least as high, and its ``mod_revision`` identifies the write that it saw.
     """
 
     def initial(self) -> Hashable:
@@ -122,11 +121,11 @@ class RevisionRegister:
         return Versioned(None, 0, True, 0)
 
     def call(self, operation: Operation) -> Call | None:
-        """Return the call of an operation; None if the operation says nothing."""
+        """Convert an operation to a call; None if it does not constrain the order."""
         return register_call(operation)
 
     def step(self, state: Versioned, call: Call) -> Hashable | None:
-        """Return the state after a call; None if it is impossible."""
+        """Return the state after a call, or None if the call is impossible in this state."""
         if call.f == "read":
             return self._observe(state, call) if call.answer == state.value else None
         if call.f == "write":
@@ -139,8 +138,8 @@ class RevisionRegister:
     def _write(self, state: Versioned, call: Call, value: Any) -> Versioned | None:
         least = _least_revision(state)
         if call.revision is None:
-            # A write that forgets the value forgets how many unknown ones were before it as
-            # well: otherwise states that behave alike would be kept apart.
+            # A blind write also discards the count of unknown writes before it. Otherwise
+            # equivalent states would differ.
             before = least if call.f == "cas" else state.seen
             return Versioned(value, before + 1, False, state.seen)
         if call.revision <= least:
@@ -164,12 +163,12 @@ class RevisionRegister:
 
 
 def _least_revision(state: Versioned) -> int:
-    """Return the least revision that the store can be at."""
+    """Return a lower bound on the revision of the store."""
     return max(state.seen, state.mod)
 
 
 def _shows(pair: Any, state: Versioned) -> bool:
-    """Return whether a previous pair in an answer is what the state holds."""
+    """Return whether the previous pair in a response matches the state."""
     if pair is None:
         return state.value is None
     mod = pair["mod_revision"]

@@ -1,4 +1,4 @@
-"""etcd's key-value store as a pure function of the writes before it."""
+"""The model of etcd's key-value store, as a pure function of the preceding writes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _mod_of = itemgetter(0)
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """A key with its value and all that etcd tells about them."""
+    """A key with its value, revisions, version and lease, like etcd's KeyValue."""
 
     key: str
     value: str
@@ -29,7 +29,7 @@ class Pair:
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> Pair:
-        """Return the pair of a kv object of a history."""
+        """Build a pair from a kv object in a history."""
         return cls(
             fields["key"],
             fields.get("value", ""),
@@ -42,7 +42,7 @@ class Pair:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What one revision did to one key; ``after`` is None if it deleted the key."""
+    """The change of one key in one revision. ``after`` is None if the key was deleted."""
 
     key: str
     after: Pair | None
@@ -51,7 +51,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Txn:
-    """A request of the kv workload in its general form."""
+    """A request of the kv workload, normalized to a transaction."""
 
     compare: tuple[Sequence[Any], ...]
     success: tuple[Mapping[str, Any], ...]
@@ -59,12 +59,12 @@ class Txn:
 
     @property
     def may_write(self) -> bool:
-        """Whether some outcome of the comparisons changes the store."""
+        """Whether either branch of the transaction writes."""
         return any(op["op"] != "range" for op in (*self.success, *self.failure))
 
 
 def txn_of(operation: Operation) -> Txn:
-    """Return the request of a kv operation: one op, or a transaction."""
+    """Return the request of a kv operation as a transaction."""
     request = operation.request
     if operation.f == "txn":
         return Txn(
@@ -85,7 +85,7 @@ def in_range(key: str, start: str, range_end: str | None) -> bool:
 
 
 class Store:
-    """All versions of all keys, with the newest revision; can be rolled back."""
+    """An in-memory multi-version store that can be rolled back."""
 
     def __init__(self, revision: int = FIRST_REVISION) -> None:
         self.revision = revision
@@ -111,10 +111,10 @@ class Store:
         return [pair for key in names if (pair := self.get(key, revision)) is not None]
 
     def apply(self, txn: Txn, revision: int) -> tuple[bool, list[dict[str, Any]], list[Change]]:
-        """Run a transaction; what it changes is at ``revision``, which then is the newest.
+        """Run a transaction and record its changes at ``revision``, which becomes the newest.
 
-        Returns whether the comparisons held, the responses, and the changes. Without changes
-        the store stays at its revision.
+        Returns whether the comparisons held, the responses, and the changes. If nothing changes,
+        the store keeps its revision.
         """
         held = all(self._holds(comparison) for comparison in txn.compare)
         changes: list[Change] = []
@@ -196,11 +196,11 @@ FIELDS = {
     "mod": "mod_revision",
     "lease": "lease",
 }
-"""The field that each target of a comparison looks at."""
+"""The field of a pair that each comparison target refers to."""
 
 
 def same_response(op: Mapping[str, Any], expected: Mapping[str, Any], got: Any) -> bool:
-    """Return whether an answer in a history is the one that the model gives."""
+    """Return whether a response in a history equals the model's response."""
     if not isinstance(got, Mapping):
         return False
     if op["op"] == "put":

@@ -1,4 +1,4 @@
-"""Nemeses by name: every module of this package that defines some is found by itself."""
+"""The nemeses, which inject faults. Every module of this package is searched for them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults that point-in-time recovery must survive; ``disasters`` combines them with the others."""
+"""Faults that point-in-time recovery must survive, and ``disasters``, which mixes them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from jepsen.nodes.equipment import Needs
 
 OFFSETS_S = (-3600, -60, -20, -7, 7, 20, 60, 3600)
 BASE_TIMEOUT_S = 60.0
-SNAPSHOT_COUNT = 200  # a member that was away for one fault often needs a Raft snapshot
+SNAPSHOT_COUNT = 200  # a member that was down for one fault then often needs a Raft snapshot
 
 
 class Outage(Nemesis):
@@ -40,9 +40,10 @@ class Outage(Nemesis):
 
 
 class ClockSkew(ClockJumps):
-    """Steps any number of wall clocks, each by a different amount; the leader's comes first.
+    """Steps one or more wall clocks, each by a different offset, usually the leader's too.
 
-    If a majority were wrong by the same amount, no server could know the true time.
+    The offsets differ because no server could know the true time if a majority were wrong by the
+    same amount.
     """
 
     name = "clock-skew"
@@ -73,7 +74,7 @@ class RestoreDirectory(Nemesis):
         self._timeline: str | None = None
 
     def wait_for_base(self) -> None:
-        """Wait until the running cluster has a backup, so that it is the one to be restored."""
+        """Wait until the running cluster has a backup, so that the restore picks it."""
         if self._timeline is None:
             timeline = self.cluster.timeline()
             self._backups.wait_window(lambda row: row["timeline"] == timeline, BASE_TIMEOUT_S)
@@ -146,7 +147,7 @@ class Disasters(Nemesis):
         conditions = [each for each in self._conditions if self.random.random() < 0.4]
         if isinstance(fault, RestoreDirectory):
             fault.wait_for_base()
-        # A new cluster begins as a lone server, which has to trust its own clock. After the other
+        # A new cluster starts as a single server, which has to trust its own clock. After the other
         # faults, members restart while the conditions still hold.
         is_disaster = fault.needs.loses_writes
         self._to_stop = [*conditions, fault] if is_disaster else [fault, *conditions]

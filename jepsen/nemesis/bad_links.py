@@ -1,4 +1,4 @@
-"""slow and lossy: links between members that work badly."""
+"""The ``slow`` and ``lossy`` nemeses, which degrade the links between members."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LOSS_PERCENT = (5, 15, 30)
 
 
 class Slow(Nemesis):
-    """Delays, or bounds the rate of, what some members or all send."""
+    """Delays or rate-limits the traffic that a minority or all of the members send."""
 
     name = "slow"
 

@@ -1,4 +1,4 @@
-"""none: no faults, for the baseline of availability."""
+"""The ``none`` nemesis, which gives the baseline for availability."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from jepsen.nemesis.nemesis import Nemesis
 
 
 class Calm(Nemesis):
-    """Leaves the cluster alone."""
+    """Injects no fault."""
 
     name = "none"
 

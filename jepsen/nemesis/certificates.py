@@ -1,4 +1,4 @@
-"""certificates: renewed while the servers run, and the old ones revoked."""
+"""The ``certificates`` nemesis, which renews and revokes certificates while servers run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from jepsen.nodes.equipment import Needs
 
 
 class RenewedCertificates(KillOne):
-    """Renews every member's files, then kills one: all others must connect to it anew."""
+    """Renews every member's certificate, then kills one member to force new connections."""
 
     name = "certificates"
     needs = Needs(certificates=True)

@@ -1,4 +1,4 @@
-"""clock: the members' wall clocks jump, or run at other speeds."""
+"""The clock nemeses, which make the members' wall clocks jump or drift."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ SPEEDS = (0.5, 0.9, 1.1, 2.0, 5.0)
 
 
 class ClockJumps(Nemesis):
-    """Sets the wall clocks of some members forward or back, and later to the true time."""
+    """Sets the wall clocks of some members forward or back, and later corrects them."""
 
     name = "clock-jump"
     needs = Needs(clock_shim=True)
 
     def change(self, clock: WallClock) -> str:
-        """Change one member's clock and say how."""
+        """Change one member's clock and return a description of the change."""
         offset_s = self.random.choice(JUMPS_S)
         clock.jump(offset_s)
         return f"{offset_s:+d} s"
@@ -34,7 +34,7 @@ class ClockJumps(Nemesis):
 
 
 class ClockDrift(ClockJumps):
-    """Lets the wall clocks of some members run faster or slower."""
+    """Makes the wall clocks of some members run faster or slower."""
 
     name = "clock-drift"
 

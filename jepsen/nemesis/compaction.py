@@ -1,4 +1,4 @@
-"""compact and snapshot: history is forgotten while it is in use."""
+"""The ``compact`` and ``snapshot`` nemeses, which discard history that is still in use."""
 
 from __future__ import annotations
 
@@ -51,17 +51,18 @@ class CompactionStorm(Nemesis):
         try:
             revision = node.client.revision(timeout_s=1.0) - KEPT_REVISIONS
             if revision > 1:
-                # Before the request: a watcher may learn of it before the answer comes.
+                # Record it before sending, because a watcher may notice the compaction before the
+                # response arrives.
                 self.record("compact", revision)
                 node.client.call(rpc.CompactionRequest(revision=revision, physical=True))
                 self._done += 1
         except Refused as error:
-            # Another storm got there first, or there is no leader now: neither is a finding.
+            # The revision is already compacted, or there is no leader. Neither is a violation.
             self.record("compact-refused", str(error)[:120])
 
 
 class SnapshotRestarts(KillOne):
-    """Keeps members down until the log they need is gone, so that they need a snapshot."""
+    """Keeps members down until the log entries they need are gone, which forces a snapshot."""
 
     name = "snapshot"
     needs = Needs(snapshot_count=SNAPSHOT_COUNT)

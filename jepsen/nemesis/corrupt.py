@@ -1,7 +1,7 @@
-"""corrupt: flipped bits in the files of a minority, found at its next start.
+"""The ``corrupt`` nemeses, which flip bits in the files of one member and restart it.
 
-A member that refuses to start on damaged files is right to; it is then replaced, as an operator
-would do. One that starts must not serve what is wrong.
+A member may refuse to start on damaged files. It is then replaced, as an operator would do. A
+member that starts must not serve wrong data.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ KINDS: dict[str, Callable[[Path], bool]] = {
     "page index": _ending((".base",)),
     "small file": _is_small,
 }
-"""Which files are of a kind; the records that a log ends with hold term, vote and commit index."""
+"""The files of each kind. The last records of a log hold the term, vote and commit index."""
 
 
 class FlippedBits(Nemesis):
-    """Kills one member, flips bits in files of one kind, starts it; replaces it if it refuses.
+    """Kills a member, flips bits in one kind of file, and restarts or replaces the member.
 
-    Kinds follow each other in a random order in which none comes twice before all came once, since
-    of files drawn at random most would be small ones.
+    Each round uses every kind once, in random order. If files were drawn at random instead, most
+    would be small ones.
     """
 
     name = "corrupt"
@@ -118,5 +118,5 @@ class FlippedDatabaseBits(FlippedBits):
 
 
 def _used_bytes(path: Path) -> int:
-    """Return where the last byte that is not zero ends: flips in space never used say nothing."""
+    """Return the file's length without trailing zeros. A flip in unused space tests nothing."""
     return max(1, len(path.read_bytes().rstrip(b"\0")))

@@ -1,7 +1,8 @@
-"""restore and reset: the cluster is lost, and brought back as its operator would.
+"""The ``restore`` and ``reset`` nemeses, which destroy the cluster and recover it.
 
-Writes are lost by that, so only a workload that knows which may be runs under it. Each says by a
-``cut`` in the history, while nobody serves, what the new cluster begins with.
+Recovery loses acknowledged writes, so only workloads that account for such losses can run under
+these nemeses. While no member is serving, each nemesis records a ``cut`` in the history that states
+which data the new cluster starts with.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ from jepsen.nodes.products import SECRET
 
 COMMAND_S = 60.0
 BEHIND_S = (0.3, 1.5)
-"""How long clients write what the snapshot, or the survivor, does not have."""
+"""How long clients keep writing data that the snapshot or the survivor will not have."""
 BUMP = 1_000_000
 KEPT = re.compile(r"has the log up to index (\d+)")
 
 
 class Restore(Nemesis):
-    """Saves a snapshot, ends all members for good, and founds a new cluster with it."""
+    """Saves a snapshot, destroys all members, and starts a new cluster from the snapshot."""
 
     name = "restore"
     needs = Needs(loses_writes=True)
@@ -72,9 +73,10 @@ class Restore(Nemesis):
 
 
 class Reset(Nemesis):
-    """Ends a majority for good, and makes a cluster of the one member that is left.
+    """Destroys a majority, and resets the remaining member into a new cluster.
 
-    That one follows, and mostly lacks the last second: a leader has all that was acknowledged.
+    The survivor is a follower that usually lacks the last second of writes. A leader would have all
+    acknowledged writes, which tests less.
     """
 
     name = "reset"
@@ -86,7 +88,7 @@ class Reset(Nemesis):
         survivor = servers[servers[0] is leader]
         others = [node for node in self.cluster.nodes if node is not survivor]
         self._had = position(survivor)
-        if self.random.random() < 0.7:  # else it has all that was acknowledged
+        if self.random.random() < 0.7:  # otherwise the survivor has every acknowledged write
             self.cluster.network.cut(isolated(survivor.name, self.cluster.names))
         time.sleep(self.random.uniform(*BEHIND_S))
         for node in others:
@@ -103,9 +105,9 @@ class Reset(Nemesis):
             survivor.kill()
         else:
             survivor.terminate()
-        # Not before: the system goes on sending what a killed leader has written to a connection.
+        # Heal only now, because the kernel keeps sending what a killed leader wrote to its sockets.
         self.cluster.network.heal()
-        with self.cluster.network.all_stopped():  # a reset takes any listener for a live member
+        with self.cluster.network.all_stopped():  # a reset treats any listener as a live member
             told = survivor.run_once("--cluster-reset", timeout_s=COMMAND_S)
         found = KEPT.search(told)
         if found is None:
@@ -116,7 +118,7 @@ class Reset(Nemesis):
 
 
 def position(node: NodeProcess) -> dict[str, int]:
-    """Return up to where a member surely has each store; nothing if it does not answer."""
+    """Return a member's applied position in each store, or {} if it does not respond."""
     try:
         status = node.client.call(rpc.StatusRequest(), STATUS_TIMEOUT_S)
     except Refused:
@@ -125,7 +127,7 @@ def position(node: NodeProcess) -> dict[str, int]:
 
 
 def dqlite_py(*arguments: str | Path) -> str:
-    """Run the command line and return what it prints; raises NeverReady if it fails."""
+    """Run a ``dqlite-py`` command and return its output. Raises NotReady if it fails."""
     command = [sys.executable, "-m", "dqlite_py", *map(str, arguments)]
     done = subprocess.run(
         command, cwd=REPOSITORY, capture_output=True, text=True, timeout=COMMAND_S, check=False

@@ -1,4 +1,4 @@
-"""disk: no space, slow syncs, and the loss of what was not synced."""
+"""The disk nemeses: a full disk, slow syncs, and the loss of unsynced writes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SNAPSHOT_COUNT = 40
 class DiskFull(Nemesis):
     """Fills the disks of a minority or of all members, then frees them. No server may exit.
 
-    Logs are written into space reserved before, so checkpoints must be frequent to be hit.
+    The log is written into preallocated space, so only frequent checkpoints run into the full disk.
     """
 
     name = "disk-full"
@@ -35,7 +35,7 @@ class DiskFull(Nemesis):
 
 
 class SlowSync(Nemesis):
-    """Makes every fsync of some members or all wait."""
+    """Delays every fsync on a minority or on all of the members."""
 
     name = "slow-fsync"
     needs = Needs(disk_shim=True)

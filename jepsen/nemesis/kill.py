@@ -1,4 +1,4 @@
-"""kill: SIGKILL of one member, a minority, a majority or all, and a restart."""
+"""The kill nemeses: SIGKILL of one member, a minority, a majority or all, then a restart."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from jepsen.nodes.process import NodeProcess
 
 
 class Kill(Nemesis):
-    """Kills a choice of members and starts again all that do not run."""
+    """Kills the members that ``choose`` returns, and later restarts all that are down."""
 
     def choose(self) -> list[NodeProcess]:
-        """Return whom to kill."""
+        """Return the members to kill."""
         raise AssertionError("a kind of kill chooses")
 
     def start(self) -> Any:
@@ -29,7 +29,7 @@ class Kill(Nemesis):
 
 
 class KillOne(Kill):
-    """Kills one member, half the time the leader."""
+    """Kills one member, which is the leader at least half of the time."""
 
     name = "kill-one"
 
@@ -39,7 +39,7 @@ class KillOne(Kill):
 
 
 class KillMinority(Kill):
-    """Kills a minority: on three members one, on five two."""
+    """Kills a minority: one of three members, or two of five."""
 
     name = "kill-minority"
 

@@ -1,4 +1,4 @@
-"""leader: leadership moves, on request, again and again."""
+"""The ``leader`` nemesis, which requests one leadership transfer after another."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MOVE_TIMEOUT_S = 3.0
 
 
 class MoveLeader(Nemesis):
-    """Asks the leader to hand over to a random other member."""
+    """Asks the leader to transfer leadership to a random other member."""
 
     name = "leader"
 

@@ -1,7 +1,8 @@
-"""lost-disk and old-copy: a member's data is gone, or an older copy of it is put back.
+"""The ``lost-disk`` and ``old-copy`` nemeses, which erase or roll back a member's data.
 
-The member must not serve as if nothing had happened, nor found another cluster: it ends and says
-why, or goes on where its copy is good. What it refuses is mended as its operator would.
+The member must neither serve as if nothing had happened nor bootstrap another cluster. It must exit
+with an explanation, or continue if its copy is usable. A member that refuses to start is repaired
+as an operator would do.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ OTHERS_S = 20.0
 
 
 class LostDisk(Nemesis):
-    """Kills one member and empties its disk; its service starts the same line again."""
+    """Kills one member, empties its disk, and restarts it with the same command line."""
 
     name = "lost-disk"
 
@@ -33,12 +34,12 @@ class LostDisk(Nemesis):
 
     def _revive(self, node: NodeProcess) -> str:
         if self.cluster.leader() is None:
-            # Nobody can tell a lost disk from a new one before there is a cluster to ask.
+            # A lost disk cannot be told from a new one until there is a leader to ask.
             self.cluster.wait_leader(OTHERS_S)
         node.start()
         served = settled(node)
         if served:
-            return "served without its data"  # what that did to clients the checkers know
+            return "served without its data"  # the checkers detect any harm to clients
         try:
             self.cluster.expel(node.name)
             node.start()
@@ -50,7 +51,7 @@ class LostDisk(Nemesis):
 
 
 class OldCopy(Nemesis):
-    """Copies one member's files while it is down, lets it go on, and puts the copy back."""
+    """Copies a stopped member's files, restarts it, and later restores the old copy."""
 
     name = "old-copy"
 
@@ -75,7 +76,7 @@ class OldCopy(Nemesis):
 
     def _put_back(self, node: NodeProcess) -> str:
         node.kill()
-        # What was acknowledged by this member and one other alone must reach the third before.
+        # Writes that only this member and one other have must first reach the third member.
         self.cluster.wait_level(OTHERS_S)
         node.lose_data()
         shutil.copytree(self._copy, node.address.data_dir, dirs_exist_ok=True)
@@ -91,7 +92,7 @@ class OldCopy(Nemesis):
 
 
 def settled(node: NodeProcess) -> bool:
-    """Wait until a member serves or has ended; tell whether it serves. It may end as it likes."""
+    """Wait until a member serves or exits, and return whether it serves. An exit is allowed."""
     deadline = time.monotonic() + PATIENCE_S
     while time.monotonic() < deadline and node.running:
         if node.answers():

@@ -1,4 +1,4 @@
-"""member: members are added, removed and replaced."""
+"""The ``member`` nemesis, which adds, removes and replaces members."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from jepsen.nodes.process import NeverReady
 
 
 class MemberChurn(Nemesis):
-    """Grows the cluster by one, shrinks it again, or replaces a member that lost its data."""
+    """Adds a member and later removes one, or replaces a member with a new one."""
 
     name = "member"
 

@@ -1,4 +1,4 @@
-"""mixed: several nemeses, one after the other, at random."""
+"""The ``mixed`` nemesis, which applies other nemeses in random order."""
 
 from __future__ import annotations
 

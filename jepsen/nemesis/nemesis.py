@@ -1,4 +1,4 @@
-"""The contract of a nemesis. Adding one is adding a module with a class that calls itself so."""
+"""The base class of nemeses. A new nemesis is a subclass with a ``name``, in this package."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from jepsen.nodes.process import NodeProcess
 
 
 class Nemesis:
-    """Does something to the cluster again and again: ``start``, a while later ``stop``.
+    """Injects a fault repeatedly: the run calls ``start``, and ``stop`` a while later.
 
-    Both return what they did, in JSON's terms. ``stop`` may be called without a ``start``.
-    After the last ``stop`` every member must be able to serve again.
+    Both return a JSON value that describes what they did. ``stop`` may be called without a
+    preceding ``start``. After the last ``stop``, every member must be able to serve again.
     """
 
     name: ClassVar[str]
@@ -47,5 +47,5 @@ class Nemesis:
 
 
 def names(nodes: list[NodeProcess]) -> list[str]:
-    """Return the names of some members, in order."""
+    """Return the sorted names of the given members."""
     return sorted(node.name for node in nodes)

@@ -1,4 +1,4 @@
-"""moved and upgrade: what operators do to a running cluster, one member after the other."""
+"""The ``moved`` and ``upgrade`` nemeses, which imitate an operator's maintenance work."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from jepsen.nodes.process import NodeProcess
 
 
 class Moved(Nemesis):
-    """Stops one member, or all, and starts them with another address for their peers.
+    """Kills one member or all, and restarts them with new peer addresses.
 
-    Where all have moved nobody knows any address that holds: each is told them once.
+    If all members have moved, none knows a valid address of another, so each gets the new list
+    through ``--initial-cluster``.
     """
 
     name = "moved"
@@ -38,7 +39,7 @@ class Moved(Nemesis):
 
 
 class RollingUpgrade(Nemesis):
-    """Begins with members of the first release; each start is of the other version."""
+    """Switches one member at a time between the first release and the checkout."""
 
     name = "upgrade"
     needs = Needs(released=released.FIRST)
@@ -59,14 +60,14 @@ class RollingUpgrade(Nemesis):
 
 
 class RollingUpgradeFromSecond(RollingUpgrade):
-    """The same as ``upgrade``, between the second release and the checkout."""
+    """Switches one member at a time between the second release and the checkout."""
 
     name = "upgrade-second"
     needs = Needs(released=released.SECOND)
 
 
 def exchange(node: NodeProcess, commit: str) -> str:
-    """Let the next start of a member be of the other version; return which."""
+    """Make a member's next start use the other version, and return a description."""
     if node.environment.pop("PYTHONPATH", None) is not None:
         node.environment.pop("PYTHONSAFEPATH")
         return "upgraded"

@@ -1,4 +1,4 @@
-"""partition: links between members cut in ways that majorities overlap, or do not."""
+"""The partition nemeses, which cut the links between members in various patterns."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from jepsen.net import grudges
 from jepsen.nodes.equipment import Needs
 
 LONG_S = 30.0  # longer than any timeout after which a member must end its streams
-REPLACED_S = 4.0  # for the others to elect a leader and accept writes
+REPLACED_S = 4.0  # long enough for the other members to elect a leader and accept writes
 
 
 class Partition(Nemesis):
-    """Cuts links by a grudge and heals them."""
+    """Cuts the links that ``links_to_cut`` returns, and later heals the network."""
 
     def grudge(self) -> list[grudges.Pair]:
-        """Return which links to cut."""
+        """Return the directed links to cut."""
         raise AssertionError("a kind of partition chooses")
 
     def start(self) -> Any:
@@ -30,7 +30,7 @@ class Partition(Nemesis):
 
 
 class IsolatedLeader(Partition):
-    """Cuts the leader off from all others; clients still reach it."""
+    """Cuts the leader off from all other members. Clients can still reach it."""
 
     name = "partition-leader"
 
@@ -57,7 +57,7 @@ class DeposedLeader(IsolatedLeader):
 
 
 class LongPartition(Partition):
-    """Cuts any member off, in one or both directions, for half a minute even in a shorter run."""
+    """Cuts off any member, in one or both directions, for 30 s even in a shorter run."""
 
     name = "partition-long"
 
@@ -73,7 +73,7 @@ class LongPartition(Partition):
 
 
 class Halves(Partition):
-    """Cuts into a majority and a minority."""
+    """Splits the cluster into a majority and a minority."""
 
     name = "partition-halves"
 
@@ -82,7 +82,7 @@ class Halves(Partition):
 
 
 class OneWay(Partition):
-    """Lets one member speak but not hear, or hear but not speak."""
+    """Lets one member send but not receive, or receive but not send."""
 
     name = "partition-one-way"
 
@@ -91,7 +91,7 @@ class OneWay(Partition):
 
 
 class Bridge(Partition):
-    """Cuts into two halves that share one member."""
+    """Splits the cluster into two halves that can both reach one member in the middle."""
 
     name = "partition-bridge"
     needs = Needs(members=5)
@@ -101,7 +101,7 @@ class Bridge(Partition):
 
 
 class Ring(Partition):
-    """Lets every member see a majority, each another one."""
+    """Lets every member reach a majority, but each a different one."""
 
     name = "partition-ring"
     needs = Needs(members=5)

@@ -1,4 +1,4 @@
-"""pause: SIGSTOP of the leader, or of all members one after the other, and SIGCONT."""
+"""The pause nemeses, which suspend members with SIGSTOP and resume them with SIGCONT."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from jepsen.nemesis.nemesis import Nemesis, names
 
 
 class PauseLeader(Nemesis):
-    """Stops the leader for long enough that another one is elected."""
+    """Suspends the leader long enough for another one to be elected."""
 
     name = "pause-leader"
 
@@ -25,7 +25,7 @@ class PauseLeader(Nemesis):
 
 
 class PauseAny(PauseLeader):
-    """Stops any members: one, a majority or all."""
+    """Suspends a minority, a majority or all of the members."""
 
     name = "pause"
 

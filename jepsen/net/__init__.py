@@ -1,1 +1,1 @@
-"""The networks that members stand in, and the faults of their links."""
+"""The networks that connect the members, and the faults of their links."""

@@ -1,4 +1,4 @@
-"""Which links a partition cuts: pure functions from members to directed pairs."""
+"""Partition patterns: pure functions that return the directed links to cut."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ def isolated(name: str, names: Sequence[str]) -> list[Pair]:
 
 
 def halves(names: Sequence[str], random: Random) -> list[Pair]:
-    """Cut into a majority and a minority, chosen at random."""
+    """Split the members into a random majority and minority."""
     mixed = random.sample(list(names), len(names))
     middle = len(mixed) // 2
     return both_ways(mixed[:middle], mixed[middle:])
 
 
 def one_way(names: Sequence[str], random: Random) -> list[Pair]:
-    """Let one member speak but not hear, or hear but not speak."""
+    """Let one member send but not receive, or receive but not send."""
     chosen = random.choice(list(names))
     others = [name for name in names if name != chosen]
     if random.random() < 0.5:
@@ -35,7 +35,7 @@ def one_way(names: Sequence[str], random: Random) -> list[Pair]:
 
 
 def bridge(names: Sequence[str], random: Random) -> list[Pair]:
-    """Cut into two halves that both still see one member between them."""
+    """Split the members into two halves that can both reach one member in the middle."""
     mixed = random.sample(list(names), len(names))
     rest = mixed[1:]
     middle = len(rest) // 2
@@ -43,9 +43,9 @@ def bridge(names: Sequence[str], random: Random) -> list[Pair]:
 
 
 def ring(names: Sequence[str], random: Random) -> list[Pair]:
-    """Let every member see a majority, but no two the same: neighbours on a ring.
+    """Connect each member only to its neighbours on a ring, so that all majorities differ.
 
-    Needs five members: on a ring of three everyone is everyone's neighbour.
+    This needs five members, because on a ring of three all members are neighbours.
     """
     mixed = random.sample(list(names), len(names))
     count = len(mixed)

@@ -1,4 +1,4 @@
-"""Members on 127.0.0.1, with a proxy of ours between them."""
+"""A network of members on 127.0.0.1, with a fault-injecting proxy between them."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ from jepsen.nodes.address import Address
 
 SLOW_DELAY_S = 0.15
 LOWEST_PORT, HIGHEST_PORT = 20_000, 32_000
-"""Below the range from which the kernel gives ports to outgoing connections."""
+"""Below the kernel's range of ephemeral ports."""
 PORTS_PER_RUN = 500
 RANGES = (HIGHEST_PORT - LOWEST_PORT) // PORTS_PER_RUN
 
 
 class Loopback:
-    """Every member advertises a port of the proxy, which cuts and delays by who connected.
+    """A network in which each member advertises a port of the proxy as its peer address.
 
-    Runs whose ledgers have neighbouring slots take ports of ranges apart.
+    The proxy cuts and delays connections depending on the member that opened them. Each run uses
+    its own port range, derived from its ledger slot.
     """
 
     name = "loopback"
@@ -82,7 +83,7 @@ class Loopback:
 
 
 def free_ports(slot: int) -> Iterator[int]:
-    """Yield ports of the slot's own range on which nothing listened a moment ago."""
+    """Yield the ports in the slot's range that are free when they are probed."""
     lowest = LOWEST_PORT + slot % RANGES * PORTS_PER_RUN
     for port in range(lowest, lowest + PORTS_PER_RUN):
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:

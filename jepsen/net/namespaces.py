@@ -1,9 +1,9 @@
-"""Each member in a network namespace of its own, joined by a bridge.
+"""A network with one namespace per member, connected by a bridge.
 
-Only addresses that this run made are touched: the bridge 10.77.SLOT.0/24 and the rules inside
-the members' own namespaces. Clients reach the members from the bridge's own address, whose
-packets no rule matches, so that faults are between members only; a rate limit alone is on the
-whole link.
+It changes only what this run created: the bridge 10.77.SLOT.0/24 and the rules inside the members'
+namespaces. Clients connect from the bridge's own address, which no rule matches, so faults affect
+only traffic between members. The exception is the rate limit, which applies to a member's whole
+link.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SLOW_QUEUE = "400ms"
 
 
 def run(*command: str, text: str | None = None) -> str:
-    """Run a network tool; raises RuntimeError with what it said."""
+    """Run a network tool and return its output. Raises RuntimeError with its error output."""
     done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise RuntimeError(f"{' '.join(command)}: {done.stderr.strip()}")
@@ -80,7 +80,7 @@ class Namespaces:
         return replace(address, peer_port=port, real_peer_port=port)
 
     def watch_processes(self, pids: Callable[[], dict[str, int]]) -> None:
-        """Nothing to learn: the kernel knows who is who by address."""
+        """Do nothing: the kernel identifies members by their addresses."""
 
     def cut(self, pairs: Iterable[tuple[str, str]]) -> None:
         blocked: dict[str, list[str]] = {}

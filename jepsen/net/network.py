@@ -1,4 +1,4 @@
-"""The contract of a network under test, and the choice between the two that there are."""
+"""The interface of a test network, and the choice between its two implementations."""
 
 from __future__ import annotations
 
@@ -17,31 +17,34 @@ from jepsen.nodes.ledger import Ledger
 
 
 class Network(Protocol):
-    """Places for members, and faults of the links between them; clients' links stay whole."""
+    """Assigns addresses to members and injects faults into the links between them.
+
+    The links between clients and members are never cut.
+    """
 
     name: str
     can_lose_packets: bool
 
     def place(self, name: str, number: int, directory: Path) -> Address:
-        """Return a new place for the member ``name``; ``number`` is unique in the run."""
+        """Allocate addresses for the member ``name``. ``number`` is unique in the run."""
 
     def move(self, address: Address) -> Address:
-        """Return another place for a member that is down, new to its peers only."""
+        """Return the address of a stopped member with a new peer port."""
 
     def watch_processes(self, pids: Callable[[], dict[str, int]]) -> None:
-        """Tell the network how to learn which process is which member."""
+        """Provide a function that returns the process id of each member."""
 
     def cut(self, pairs: Iterable[tuple[str, str]]) -> None:
-        """Let nothing pass from the first to the second of each pair, replacing other faults."""
+        """Block the traffic of each (source, target) pair, replacing earlier faults."""
 
     def slow(self, names: Iterable[str]) -> None:
-        """Slow down what these members send to others."""
+        """Slow down the traffic that these members send."""
 
     def lose(self, names: Iterable[str], percent: int) -> None:
-        """Drop a share of what these members receive from others."""
+        """Drop a share of the packets that these members receive from other members."""
 
     def all_stopped(self) -> AbstractContextManager[None]:
-        """Return a context, for use while no member runs, in which nothing listens for them."""
+        """Return a context in which no peer address listens. No member may be running."""
 
     def heal(self) -> None:
         """End every fault."""
@@ -51,7 +54,7 @@ class Network(Protocol):
 
 
 def choose(ledger: Ledger, *, loopback: bool = False) -> Network:
-    """Return namespaces where this process may make them, else loopback with a proxy."""
+    """Return a namespace network if this process may create one, otherwise a loopback network."""
     tools = all(shutil.which(tool) for tool in ("ip", "nft", "tc"))
     if loopback or os.geteuid() != 0 or not tools or not _may_make_namespaces(ledger):
         return Loopback(ledger.slot)

@@ -1,8 +1,8 @@
 """A TCP proxy between members that can cut, stall or delay each directed link.
 
-Every member advertises its proxy's address to its peers, so all traffic between members passes
-here. Who opened a connection is found without reading a byte of it: the kernel's table of TCP
-sockets tells which process owns the other end. The same proxy therefore serves any product.
+Every member advertises its proxy address to its peers, so all peer traffic passes through the
+proxy. To identify the member that opened a connection, the proxy looks up the socket's owner in the
+kernel's TCP table. It never parses the traffic, and therefore works with any product.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def owner_of_port(local_port: int, pids: dict[str, int]) -> str | None:
         try:
             links = [entry.readlink().name for entry in Path(f"/proc/{pid}/fd").iterdir()]
         except OSError:
-            continue  # the process ended, or a descriptor closed, while we looked
+            continue  # the process exited or closed a descriptor during the scan
         if f"socket:[{inode}]" in links:
             return name
     return None
@@ -81,17 +81,17 @@ class PeerProxy:
         listener.setblocking(False)
         self._routes.append((target, listen_port, real_port))
 
-        # Not asyncio's server: it forgets, unclosed, what it accepts in the moment of its end.
+        # asyncio's server would leak connections that it accepts while it is closing.
         def accept() -> None:
             try:
                 connection, (_, source_port) = listener.accept()
             except OSError:
-                return  # who called has gone
+                return  # the caller has already disconnected
             serving = self._serve(connection, source_port, target, real_port)
             task = self._loop.create_task(serving)
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-            # A task that is cancelled before its first step does nothing by itself.
+            # A task that is cancelled before it starts would not close the connection.
             task.add_done_callback(lambda _: connection.close())
 
         async def listen() -> None:
@@ -102,7 +102,7 @@ class PeerProxy:
 
     @contextmanager
     def not_listening(self) -> Iterator[None]:
-        """Refuse all new connections for a while, as the machines of stopped members do."""
+        """Refuse all new connections in this context, as the machines of stopped members do."""
 
         async def close_listeners() -> None:
             while self._listeners:
@@ -174,7 +174,7 @@ class PeerProxy:
         return link
 
     def cut(self, source: str, target: str) -> None:
-        """Reset what ``source`` opened to ``target`` and refuse it from now on."""
+        """Reset the connections from ``source`` to ``target``, and refuse new ones."""
 
         async def work() -> None:
             link = self._link(source, target)
@@ -184,7 +184,7 @@ class PeerProxy:
         self._call(work())
 
     def stall(self, source: str, target: str) -> None:
-        """Keep connections open but let no byte through, either way."""
+        """Keep the connections open, but forward no data in either direction."""
 
         async def work() -> None:
             self._link(source, target).flowing.clear()
@@ -200,7 +200,7 @@ class PeerProxy:
         self._call(work())
 
     def heal(self) -> None:
-        """Open every link again; connections that were reset stay so until opened anew."""
+        """Remove all faults. Members must reopen the connections that were reset."""
 
         async def work() -> None:
             for link in self._links.values():
@@ -217,7 +217,7 @@ class PeerProxy:
             self.cut(other, member)
 
     def transferred_bytes(self, member: str | None = None) -> int:
-        """Return the bytes passed so far, both ways; with ``member`` only those to or from it."""
+        """Return the bytes forwarded so far, optionally only those to or from ``member``."""
         return sum(
             link.bytes_forward + link.bytes_back
             for ends, link in list(self._links.items())
@@ -225,7 +225,7 @@ class PeerProxy:
         )
 
     def close(self) -> None:
-        """Reset everything and stop listening."""
+        """Reset all connections and stop listening."""
 
         async def work() -> None:
             for listener in self._listeners:

@@ -1,1 +1,1 @@
-"""Real server processes: where they live, how they start, and what can be done to them."""
+"""Real server processes: their addresses, command lines, lifecycle and emulated hardware."""

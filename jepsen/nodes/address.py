@@ -1,4 +1,4 @@
-"""Where one member lives."""
+"""The addresses and the directory of one member."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pathlib import Path
 
 @dataclass(frozen=True)
 class Address:
-    """A member's place: ``peer_port`` is what it advertises, ``real_peer_port`` its own.
+    """The addresses and the directory of a member.
 
-    The two differ only where a proxy stands between the members. ``namespace`` names the
-    network namespace that the process runs in, if it has its own. Clients and members speak TLS
-    if it is ``secure``.
+    The member advertises ``peer_port`` and listens on ``real_peer_port``; they differ only behind a
+    proxy. ``namespace`` is the process's network namespace, if it has its own. With ``secure``,
+    clients and peers use TLS.
     """
 
     name: str
@@ -32,7 +32,7 @@ class Address:
 
     @property
     def scheme(self) -> str:
-        """What URLs for clients and members begin with."""
+        """The scheme of the client and peer URLs."""
         return "https" if self.secure else "http"
 
     @property
@@ -42,12 +42,12 @@ class Address:
 
     @property
     def peer_url(self) -> str:
-        """The address for other members, as a URL."""
+        """The advertised peer URL."""
         return f"{self.scheme}://{self.host}:{self.peer_port}"
 
     @property
     def listen_peer_url(self) -> str:
-        """Where the member itself listens for others, as a URL."""
+        """The peer URL on which the member listens."""
         return f"{self.scheme}://{self.host}:{self.real_peer_port}"
 
     @property

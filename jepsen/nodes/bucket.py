@@ -22,7 +22,7 @@ SERVICES = ("master", "volume", "filer", "s3")
 
 
 def why_no_bucket() -> str:
-    """Return what this machine lacks to run a ``BucketServer``; empty if nothing."""
+    """Return why this machine cannot run a ``BucketServer``, or "" if it can."""
     if shutil.which("weed") is None:
         return "needs `weed` on PATH (conda-forge package seaweedfs)"
     return "" if find_spec("boto3") else "needs the Python package boto3"

@@ -1,9 +1,8 @@
-"""Certificates of a cluster under mutual TLS, made and renewed by the tester.
+"""The certificates of a cluster under mutual TLS, issued and renewed by the tester.
 
-Each member has one pair of files for clients and for members alike. A renewal replaces them in
-place, as tools that renew certificates do, and puts the old certificate on the list of revoked
-ones: from then on it opens no connection, so that a server that goes on with the old files is
-found at its next one.
+Each member has one certificate and key, for both its client port and its peer port. A renewal
+replaces the files in place, as renewal tools do, and revokes the old certificate. A server that
+keeps using the old files is therefore detected at its next connection.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 LIFETIME = timedelta(days=30)
 SLACK = timedelta(days=1)
-"""How long before now a certificate begins: the wall clocks of members may be set back."""
+"""How far certificates are backdated, because a nemesis may set the wall clocks back."""
 
 
 class Certificates:
-    """An authority, the certificates that it signed, and their files in ``folder``."""
+    """A certificate authority and the certificates that it issued, stored in ``directory``."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True)
@@ -44,13 +43,13 @@ class Certificates:
         self._revoked: list[int] = []
         _replace(self._authorities, self._own)
         self._revoke([])
-        # The client's certificate names nobody: as a user it would be one that does not exist.
+        # The client's certificate has no common name, which a server would take for a user name.
         self._client = self._sign("", "")
         for path, text in zip(self._paths("client"), self._client, strict=True):
             _replace(path, text)
 
     def strangers(self) -> dict[str, grpc.ChannelCredentials | None]:
-        """Return what those have to show whom no server may serve."""
+        """Return, by description, the credentials of clients that no server may serve."""
         own, (certificate, key) = self._own, self._sign("stranger", "")
         self._revoke([self._serials["stranger"]])
         with TemporaryDirectory() as folder:
@@ -74,7 +73,7 @@ class Certificates:
         return self._folder / "revoked.crl"
 
     def issue(self, name: str, host: str) -> list[str]:
-        """Make a member's files; return the flags that make its server use them."""
+        """Create a member's certificate files, and return the server flags that use them."""
         self._hosts[name] = host
         self._write(name)
         certificate, key = self._paths(name)
@@ -90,7 +89,7 @@ class Certificates:
         return flags
 
     def renew(self, names: Iterable[str]) -> None:
-        """Replace the files of some members, and let their old certificates count no more."""
+        """Replace the certificates of the given members, and revoke the old ones."""
         renewed = list(names)
         old = [self._serials[name] for name in renewed]
         for name in renewed:
@@ -98,12 +97,12 @@ class Certificates:
         self._revoke(old)
 
     def credentials(self) -> grpc.ChannelCredentials:
-        """Return what a client shows, and whom it trusts."""
+        """Return the gRPC credentials of a valid client."""
         certificate, key = self._client
         return grpc.ssl_channel_credentials(self._own, key, certificate)
 
     def client_files(self) -> dict[str, str]:
-        """Return the same as the driver takes it: arguments of its ``connect``."""
+        """Return the credentials of a valid client as arguments of the driver's ``connect``."""
         certificate, key = self._paths("client")
         return {
             "cafile": str(self._authorities),

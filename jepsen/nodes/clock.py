@@ -1,7 +1,8 @@
-"""A member's wall clock, which the tester sets while the server runs.
+"""A member's wall clock, which the tester can change while the server runs.
 
-``clock_shim.c`` is loaded into the server and reads the setting from a shared file each time when
-the server asks for the wall clock; it knows the same layout. The monotonic clock stays true.
+``clock_shim.c`` is preloaded into the server. Whenever the server reads the wall clock, the shim
+reads the setting from a shared file, whose layout must match the one here. The monotonic clock is
+not affected.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ SECOND_NS = 1_000_000_000
 
 
 class WallClock:
-    """The clock of one member; the setting is a file beside its data directory."""
+    """The wall clock of one member. Its setting is a file beside the data directory."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "clock"
@@ -38,13 +39,13 @@ class WallClock:
         self._set(now_ns, now_ns + round(offset_s * SECOND_NS), 1.0)
 
     def drift(self, speed: float) -> None:
-        """Let the clock go on from what it shows, at ``speed`` seconds a second."""
+        """Let the clock continue from its current reading at ``speed`` times the true rate."""
         now_ns = time.time_ns()
         shown_ns = self._shown_ns + round((now_ns - self._true_ns) * self._speed)
         self._set(now_ns, shown_ns, speed)
 
     def _set(self, true_ns: int, shown_ns: int, speed: float) -> None:
-        """Write the setting so that a reader sees all of it or reads again."""
+        """Write the setting under a sequence lock, so that a reader never uses a torn one."""
         self._true_ns, self._shown_ns, self._speed = true_ns, shown_ns, speed
         with self._path.open("r+b", buffering=0) as file:
             file.write(VERSION.pack(self._version + 1))

@@ -1,10 +1,10 @@
-/* A wall clock that a tester sets: an LD_PRELOAD library.
+/* An LD_PRELOAD library that lets the tester control a process's wall clock.
  *
- * The file JEPSEN_CLOCK_CONTROL is mapped; it holds the setting that jepsen/nodes/clock.py writes.
- * Readings of CLOCK_REALTIME follow it, all other clocks stay true. Absolute deadlines on
- * CLOCK_REALTIME are turned back into true time before the kernel sees them, so that a wait lasts as
- * long as its caller computed. Unlike with a kernel's clock, a wait that has begun does not notice a
- * jump. A process that makes system calls without libc, such as a Go program, passes this by.
+ * The library maps the file JEPSEN_CLOCK_CONTROL, which holds the setting that nodes/clock.py writes.
+ * Readings of CLOCK_REALTIME follow that setting; other clocks are not affected. Absolute deadlines
+ * on CLOCK_REALTIME are converted back to true time before the kernel sees them, so a wait lasts as
+ * long as its caller computed. Unlike a real jump, one made here does not affect a wait in progress.
+ * The library has no effect on a process that bypasses libc, such as a Go program.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -24,7 +24,7 @@
 
 #define EXPORT __attribute__((visibility("default")))
 #define SECOND_NS 1000000000LL
-/* Deadlines before this moment, in 2001, count from the boot: they are of a monotonic clock. */
+/* Deadlines before this moment, in 2001, count from boot and belong to a monotonic clock. */
 #define LEAST_WALL_S 1000000000LL
 
 /* Shared with clock.py: the clock showed shown_ns at true_ns and runs at `speed` since. */
@@ -71,7 +71,7 @@ static struct timespec timespec_of(int64_t ns) {
     return (struct timespec){.tv_sec = ns / SECOND_NS, .tv_nsec = ns % SECOND_NS};
 }
 
-/* Read the setting as one; false if there is none, and the clock is true. */
+/* Read the setting atomically. Returns false if there is none, which means true time. */
 static int current(struct setting *copy) {
     const struct setting *from = shared;
     if (!from) return 0;
@@ -98,7 +98,7 @@ static int64_t shown_now(void) {
     return shown_of(nanoseconds(&time));
 }
 
-/* Return the true moment of a deadline on the shown clock. */
+/* Convert a deadline on the shifted clock to true time. */
 static struct timespec true_deadline(const struct timespec *deadline) {
     struct setting now;
     if (deadline->tv_sec < LEAST_WALL_S || !current(&now)) return *deadline;
@@ -148,7 +148,7 @@ EXPORT int pthread_cond_timedwait(
     pthread_cond_t *restrict condition, pthread_mutex_t *restrict mutex,
     const struct timespec *restrict until) {
     static cond_call real;
-    /* An older version of this symbol lives beside the one that is meant. */
+    /* glibc also exports an older version of this symbol. */
     if (!real) real = (cond_call)dlvsym(RTLD_NEXT, "pthread_cond_timedwait", "GLIBC_2.3.2");
     if (!real) real = (cond_call)find("pthread_cond_timedwait");
     struct timespec deadline = true_deadline(until);

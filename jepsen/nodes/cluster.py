@@ -1,4 +1,4 @@
-"""The cluster under test: its members, who leads, and how members come and go."""
+"""The cluster under test: its members, its leader, and membership changes."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ POLL_S = 0.1
 
 
 class Cluster:
-    """Members of one product on one network; a context manager that ends what it started.
+    """The members of one product on one network. As a context manager, it stops them on exit.
 
-    ``prepare`` is called for each new member before its first start: it may mount, preload or
-    lay out whatever a nemesis needs.
+    ``prepare`` is called for each new member before its first start, to set up the mounts,
+    preloaded libraries and files that a nemesis needs.
     """
 
     def __init__(
@@ -66,23 +66,23 @@ class Cluster:
 
     @property
     def nodes(self) -> list[NodeProcess]:
-        """The present members, in order of birth."""
+        """The current members, in order of creation."""
         with self._guard:
             return list(self._nodes.values())
 
     @property
     def servers(self) -> list[NodeProcess]:
-        """The present members that serve clients."""
+        """The current members that serve clients, which excludes a witness."""
         return [node for node in self.nodes if not node.is_witness]
 
     @property
     def names(self) -> list[str]:
-        """The names of the present members."""
+        """The names of the current members."""
         return [node.name for node in self.nodes]
 
     @property
     def everyone(self) -> list[NodeProcess]:
-        """Every member there ever was, removed ones too."""
+        """Every member that was ever created, including removed ones."""
         return list(self._made)
 
     def __getitem__(self, name: str) -> NodeProcess:
@@ -104,9 +104,9 @@ class Cluster:
         return node
 
     def start(self, size: int) -> None:
-        """Start the first members; returns when all serve. Raises NeverReady.
+        """Start the initial members and wait until all serve. Raises NotReady.
 
-        The last one is the witness if the product has one.
+        If the product has a witness, it is the last member.
         """
         fresh = [self._make() for _ in range(size)]
         fresh[-1].is_witness = self.product.has_witness
@@ -124,18 +124,18 @@ class Cluster:
             node.wait_ready()
 
     def statuses(self) -> dict[str, Any]:
-        """Return the status of each member that answers."""
+        """Return the status of each member that responds."""
         found = {}
         for node in self.servers:
             if node.running and not node.paused:
                 try:
                     found[node.name] = node.client.call(rpc.StatusRequest(), STATUS_TIMEOUT_S)
                 except Refused:
-                    continue  # a member that does not answer has no status
+                    continue
         return found
 
     def leader(self) -> NodeProcess | None:
-        """Return the member that the newest term's members name as leader, if they know one."""
+        """Return the leader according to the members with the highest term, or None."""
         statuses = self.statuses()
         for status in sorted(statuses.values(), key=lambda status: -status.raftTerm):
             for name, other in statuses.items():
@@ -144,7 +144,7 @@ class Cluster:
         return None
 
     def wait_leader(self, timeout_s: float = LEADER_TIMEOUT_S) -> NodeProcess:
-        """Return the leader once there is one; raises NeverReady."""
+        """Wait for a leader and return it. Raises NotReady."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             leader = self.leader()
@@ -154,7 +154,7 @@ class Cluster:
         raise NeverReady(f"no leader in {timeout_s} s")
 
     def timeline(self) -> str:
-        """Return the cluster id as the backups name it; raises NeverReady."""
+        """Return the cluster id in the form that backups use. Raises NotReady."""
         status = self._ask(lambda node: node.client.call(rpc.StatusRequest(), STATUS_TIMEOUT_S))
         return f"{status.header.cluster_id:x}"
 
@@ -163,13 +163,13 @@ class Cluster:
         return len(self.nodes) // 2 + 1
 
     def wait_all_ready(self, timeout_s: float = 30.0) -> None:
-        """Return when every member answers linearizable reads; raises NeverReady."""
+        """Wait until every member serves linearizable reads. Raises NotReady."""
         deadline = time.monotonic() + timeout_s
         for node in self.nodes:
             node.wait_ready(max(1.0, deadline - time.monotonic()))
 
     def _ask(self, change: Callable[[NodeProcess], Any], but: Sequence[str] = ()) -> Any:
-        """Do a membership change through any member; repeats what is refused for a moment."""
+        """Call ``change`` on one member after another until it succeeds or time runs out."""
         deadline = time.monotonic() + LEADER_TIMEOUT_S
         last: Refused | None = None
         while time.monotonic() < deadline:
@@ -184,13 +184,13 @@ class Cluster:
         raise NeverReady(f"a membership change was refused: {last}")
 
     def member_ids(self) -> dict[str, int]:
-        """Return the ids of the members by name; those that never started have none."""
+        """Return the member ids by name, omitting members that never started."""
         request = rpc.MemberListRequest(linearizable=True)
         answer = self._ask(lambda node: node.client.call(request, CHANGE_TIMEOUT_S))
         return {member.name: member.ID for member in answer.members if member.name}
 
     def add(self, *, is_witness: bool = False) -> NodeProcess:
-        """Add one new member and return when it serves; raises NeverReady."""
+        """Add a new member and wait until it serves. Raises NotReady."""
         node = self._make()
         node.is_witness = is_witness
         others = [other.address for other in self.servers]
@@ -205,9 +205,9 @@ class Cluster:
         return node
 
     def begin_with(self, founder: NodeProcess) -> None:
-        """Start a member that has a cluster of its own, and let all others join it without data.
+        """Start ``founder`` as a cluster of its own, then erase all others and let them join.
 
-        Nobody runs before. Returns when all serve; raises NeverReady.
+        No member may be running. Returns when all serve. Raises NotReady.
         """
         others = [node for node in self.nodes if node is not founder]
         founder.start()
@@ -221,7 +221,7 @@ class Cluster:
             node.wait_ready()
 
     def restore_with(self, founder: NodeProcess, source: Path) -> None:
-        """Like ``begin_with``, but the founder loses its data too and restores from ``source``."""
+        """Like ``restart_from``, but the founder is erased and restores from ``source``."""
         founder.lose_data()
         command = self.product.command(founder.address, [], self._settings, joining=False)
         founder.command = [*command, f"--restore={source}"]
@@ -229,7 +229,7 @@ class Cluster:
         founder.command = command
 
     def expel(self, name: str) -> None:
-        """Remove a member from the cluster's list; raises NeverReady."""
+        """Remove a member from the membership without stopping it. Raises NotReady."""
         ids = self.member_ids()
         if name in ids:
             request = rpc.MemberRemoveRequest(ID=ids[name])
@@ -244,7 +244,7 @@ class Cluster:
             self._ask(change, but=[name])
 
     def remove(self, name: str) -> NodeProcess:
-        """Remove a member from the cluster, end its process and return it; raises NeverReady."""
+        """Remove a member, stop its process, and return it. Raises NotReady."""
         self.expel(name)
         return self._retire(name)
 
@@ -256,17 +256,17 @@ class Cluster:
         return node
 
     def replace(self, name: str) -> NodeProcess:
-        """Remove a member whose data is lost and add one of its kind; raises NeverReady."""
+        """Remove a member and add a new one with the same role. Raises NotReady."""
         return self.add(is_witness=self.remove(name).is_witness)
 
     def renew(self, expelled: NodeProcess) -> NodeProcess:
-        """Let a new member take the place of one that was expelled; raises NeverReady."""
+        """Replace a member that is already expelled with a new one. Raises NotReady."""
         return self.add(is_witness=self._retire(expelled.name).is_witness)
 
     def wait_level(self, timeout_s: float) -> None:
-        """Return when all that run have applied what was committed when asked; raises NeverReady.
+        """Wait until all running members have applied what is committed now.
 
-        A linearizable read of each member waits for just that.
+        A linearizable read on each member waits for exactly that. Raises NotReady.
         """
         deadline = time.monotonic() + timeout_s
         for node in self.nodes:
@@ -274,7 +274,7 @@ class Cluster:
                 node.wait_ready(max(1.0, deadline - time.monotonic()))
 
     def move(self, node: NodeProcess) -> None:
-        """Give a member that is down another address for its peers."""
+        """Give a stopped member a new peer address."""
         node.address = self.network.move(node.address)
         node.moved = (
             f"--listen-peer-urls={node.address.listen_peer_url}",
@@ -282,5 +282,5 @@ class Cluster:
         )
 
     def peer_list(self) -> str:
-        """Return where the members are, as ``--initial-cluster`` takes it."""
+        """Return the peer URLs of the members in the format of ``--initial-cluster``."""
         return ",".join(f"{node.name}={node.address.peer_url}" for node in self.nodes)

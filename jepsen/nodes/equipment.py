@@ -1,4 +1,4 @@
-"""What a nemesis needs of the members before they start, and how they get it."""
+"""The requirements of a nemesis, and the setup of members that satisfies them."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class Needs:
     packets: bool = False
     certificates: bool = False
     snapshot_count: int | None = None
-    released: str = ""  # the commit of the release as which members begin, if any
-    loses_writes: bool = False  # as an operator accepts who has lost most members
+    released: str = ""  # the commit of the release that members start on, if any
+    loses_writes: bool = False  # the nemesis loses acknowledged writes, as disaster recovery does
     backups: bool = False  # members archive their changes in a shared directory
 
     def joined(self, other: Needs) -> Needs:
-        """Return what both need together."""
+        """Return the combined requirements of both."""
         counts = [c for c in (self.snapshot_count, other.snapshot_count) if c is not None]
         return Needs(
             members=max(self.members, other.members),
@@ -89,7 +89,7 @@ def missing(needs: Needs, product: Product, *, can_lose_packets: bool, secure: b
 
 @dataclass
 class Equipment:
-    """Lays out each member as its nemesis and its workload need it."""
+    """Sets up each member with the disks, clocks and certificates that a run needs."""
 
     needs: Needs
     ledger: Ledger
@@ -160,4 +160,4 @@ def fill(path: Path) -> None:
 
 
 Record = Callable[[str, object], None]
-"""How a nemesis writes an action of its own into the history: its name and its detail."""
+"""A callback by which a nemesis records an action in the history: its name and its detail."""

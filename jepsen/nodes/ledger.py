@@ -1,9 +1,9 @@
-"""What a run has made on this machine, written down before it is made, so that it can be undone.
+"""A record of the resources that a run creates, written first so that they can be removed.
 
-Each run owns one file that names its processes, namespaces, links and mounts. A run removes them
-at its end; ``clean`` removes those of runs that no longer live. Nothing is ever found by name
-or pattern: only what is in a ledger is touched, and a process only while its start time is the
-recorded one.
+Each run owns one file that lists its processes, namespaces, links and mounts. A run removes them
+when it ends, and ``clean`` removes those of dead runs. Nothing is ever matched by name or pattern:
+only resources in a ledger are touched, and a process only if its start time equals the recorded
+one.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Ledger:
         fresh.replace(self._path)
 
     def add(self, kind: str, name: str) -> None:
-        """Record a namespace, link, mount, cgroup or folder before it is made."""
+        """Record a namespace, link, mount, cgroup or directory before it is created."""
         self._entries[kind].append(name)
         self._write()
 
@@ -83,13 +83,13 @@ class Ledger:
         self._write()
 
     def close(self) -> None:
-        """Undo everything that is still there and give the slot back."""
+        """Remove all remaining resources and release the slot."""
         undo(self._entries)
         self._path.unlink(missing_ok=True)
 
 
 def undo(entries: dict[str, Any]) -> list[str]:
-    """Remove what a ledger names, in an order that works; return what was done."""
+    """Remove the resources of a ledger in dependency order, and return a log of the steps."""
     done = []
     for text, started in entries["processes"].items():
         if started is not None and start_time(int(text)) == started:
@@ -106,7 +106,8 @@ def undo(entries: dict[str, Any]) -> list[str]:
             done.append(f"unmounted {mount}")
     for name in entries["namespaces"]:
         if Path("/run/netns", name).exists():
-            # A run that was killed between starting a server and writing it down left it here.
+            # A run that was killed between starting a server and recording it leaves that server
+            # here.
             inside = subprocess.run(
                 ["ip", "netns", "pids", name], capture_output=True, text=True, check=False
             )
@@ -127,7 +128,7 @@ def undo(entries: dict[str, Any]) -> list[str]:
 
 
 def clean() -> list[str]:
-    """Undo what runs left that are no longer alive; return what was done."""
+    """Remove the resources of all dead runs, and return a log of the steps."""
     done: list[str] = []
     for path in sorted(FOLDER.glob("*.json")) if FOLDER.is_dir() else []:
         try:

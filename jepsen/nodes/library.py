@@ -1,4 +1,4 @@
-"""Building the libraries that are preloaded into servers."""
+"""Compiles the C libraries that are preloaded into servers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class NoCompiler(Exception):
 
 
 def build(source: Path) -> Path:
-    """Compile a C source once for each of its versions; raises NoCompiler."""
+    """Compile a C source, cached by its content, and return the library. Raises NoCompiler."""
     digest = hashlib.sha256(source.read_bytes()).hexdigest()[:16]
     folder = Path(tempfile.gettempdir()) / f"jepsen-shim-{os.getuid()}"
     folder.mkdir(mode=0o700, exist_ok=True)

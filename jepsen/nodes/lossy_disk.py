@@ -1,9 +1,9 @@
-"""The disk that loses what was not synced: building its library, and the loss itself.
+"""A disk that loses unsynced writes when its server is killed.
 
-``shim.c`` is loaded into the server and writes a journal of undo and sync records. A crash loses
-all that no completed sync covered: ``drop_unsynced`` walks the journal backwards and undoes it.
-What is undone is what POSIX allows a power failure to undo: bytes and sizes of files without
-fsync, and names without fsync of their directory.
+``shim.c`` is preloaded into the server and writes a journal of undo records and sync records. After
+a kill, ``drop_unsynced`` walks the journal backwards and undoes every change that no completed sync
+covered. It undoes what POSIX allows a power failure to undo: file contents and sizes without an
+fsync of the file, and directory entries without an fsync of the directory.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ class Record:
     body: bytes
 
     def names(self) -> list[Path | None]:
-        """Return the paths of a record about names: first, second, kept."""
+        """Return the paths of a directory operation: source, target and saved copy."""
         return [Path(os.fsdecode(part)) if part else None for part in self.body.split(b"\0")[:3]]
 
 
 def records(journal: Path) -> Iterator[Record]:
-    """Yield the whole records of a journal; the last may be torn by the kill and is left out."""
+    """Yield the complete records of a journal. The kill may have torn the last one."""
     data = journal.read_bytes()
     at = 0
     while at + RECORD.size <= len(data):
@@ -52,7 +52,7 @@ def records(journal: Path) -> Iterator[Record]:
 
 
 class LossyDisk:
-    """The disk of one member; files of the journal lie beside its data directory."""
+    """The disk of one member. The journal files are stored beside its data directory."""
 
     def __init__(self, data_dir: Path) -> None:
         self.data_dir = data_dir
@@ -72,13 +72,13 @@ class LossyDisk:
         }
 
     def set_sync_delay_ms(self, delay_ms: int) -> None:
-        """Let every sync wait before it begins."""
+        """Delay the start of every sync."""
         fresh = self.control.with_suffix(".new")
         fresh.write_text(str(delay_ms))
         fresh.replace(self.control)
 
     def after_kill(self) -> None:
-        """Lose what was not synced if the disk is lossy now; begin a new journal."""
+        """Drop the unsynced writes if ``lossy`` is set, and start a new journal."""
         if self.lossy:
             self.dropped += drop_unsynced(self.data_dir, self.journal)
         self.journal.unlink(missing_ok=True)
@@ -118,7 +118,7 @@ def _paths_by_inode(data_dir: Path, journal: Path) -> dict[int, Path]:
 def _undo_bytes(record: Record, paths: dict[int, Path]) -> None:
     path = paths.get(record.inode)
     if path is None:
-        return  # the file's own creation was undone already, or it was a temporary one
+        return  # the file's creation is already undone, or the file was temporary
     with path.open("r+b") as file:
         file.seek(record.offset)
         file.write(record.body)
@@ -129,7 +129,7 @@ def _undo_names(record: Record) -> None:
     first, second, kept = record.names()
     assert first is not None
     if record.kind != CREATE:
-        # The directory may have been removed since; the name's return brings it back.
+        # The directory may have been removed since. Restoring the entry recreates it.
         first.parent.mkdir(parents=True, exist_ok=True)
     if record.kind == CREATE:
         first.unlink(missing_ok=True)

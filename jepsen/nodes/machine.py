@@ -1,4 +1,4 @@
-"""What this machine lacks for the full set of faults, and what it is."""
+"""Describes this machine, and lists the packages that it lacks for the full set of faults."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PACKAGES: dict[str, tuple[Callable[[], bool], str]] = {
     "nftables": (_tools("nft"), "partitions and lost packets; else a proxy is used"),
     "gcc and libc6-dev": (_tools("gcc"), "lost-writes, slow-fsync, clock-jump, clock-drift"),
 }
-"""Debian's packages, whether each is here, and what cannot be done without it."""
+"""For each Debian package, a test of whether it is installed and what it is needed for."""
 
 
 def lacking() -> list[str]:
@@ -33,7 +33,7 @@ def lacking() -> list[str]:
 
 
 def described() -> str:
-    """Return the machine in one line: cores, kernel, Python."""
+    """Return a one-line description of the machine: cores, kernel and Python version."""
     return f"{os.cpu_count()} cores, {platform.system()} {platform.release()}, Python " + (
         platform.python_version()
     )

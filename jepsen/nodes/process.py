@@ -1,4 +1,4 @@
-"""One server process: started, killed, paused, restarted; always by its own id."""
+"""One server process, which is started, killed, paused and restarted by its process id."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 
 
 class NeverReady(Exception):
-    """A server did not come to serve within its time; the text has the end of its log."""
+    """A server did not start serving in time. The message includes the end of its log."""
 
 
 class NodeProcess:
     """One member of the cluster under test.
 
-    ``flags`` follow its command line, and ``moved`` those once it has another address.
-    ``after_kill`` runs when a killed process is gone and before anything else happens to its files.
-    Clients need ``credentials`` if it is under TLS, those with the SQL driver ``client_files``. The
-    harness itself needs a ``login`` if the server has users.
+    ``flags`` are appended to ``command``, followed by ``address_flags`` once the member has moved.
+    ``after_kill`` runs after a killed process has exited and before anything else touches its
+    files. Under TLS, gRPC clients need ``credentials`` and the SQL driver needs ``client_files``.
+    If authentication is enabled, the tester itself uses ``login``.
     """
 
     def __init__(self, address: Address, ledger: Ledger) -> None:
@@ -62,7 +62,7 @@ class NodeProcess:
 
     @property
     def running(self) -> bool:
-        """Whether the process lives; a paused one does."""
+        """Whether the process is alive, even if it is paused."""
         return self._process is not None and self._process.poll() is None
 
     @property
@@ -89,7 +89,7 @@ class NodeProcess:
 
     @property
     def client(self) -> EtcdClient:
-        """The harness's own connection, kept over restarts."""
+        """The tester's own client of this member, which is reused across restarts."""
         with self._guard:
             if self._client is None:
                 self._client = self.connect(self.login)
@@ -100,7 +100,7 @@ class NodeProcess:
         return EtcdClient(self.address.client, self.credentials, login)
 
     def start(self, more: Mapping[str, str] | None = None) -> None:
-        """Start the process and return at once."""
+        """Start the process without waiting for it to serve."""
         assert not self.running, f"{self.name} runs already"
         self.note_crash()
         self.address.directory.mkdir(parents=True, exist_ok=True)
@@ -124,7 +124,7 @@ class NodeProcess:
         return [*self.launcher, "ip", "netns", "exec", self.address.namespace, *command]
 
     def run_once(self, *flags: str, timeout_s: float) -> str:
-        """Run the same line with more flags, which let it end by itself; return what it says."""
+        """Run the server with extra flags that make it exit, and return its output."""
         assert not self.running, f"{self.name} runs already"
         done = subprocess.run(
             [*self._whole_command(), *flags],
@@ -139,13 +139,13 @@ class NodeProcess:
         return done.stdout
 
     def note_crash(self) -> None:
-        """Remember it if the last process ended without having been told to."""
+        """Record a crash if the process exited without being asked to."""
         if self._process is not None and self.exit_code is not None and not self._killed:
             self.crashes.append(f"ended with {self.exit_code}: {self.log_tail()}")
             self._killed = True
 
     def answers(self, timeout_s: float = 1.0) -> bool:
-        """Tell whether the member answers a linearizable read; a witness, whether it votes."""
+        """Return whether the member serves a linearizable read or, as a witness, is healthy."""
         if self.is_witness:
             return self._is_healthy(timeout_s)
         try:
@@ -162,7 +162,7 @@ class NodeProcess:
             return False
 
     def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Return when the member answers linearizable reads; raises NeverReady."""
+        """Wait until the member serves linearizable reads. Raises NotReady."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             if not self.running:
@@ -173,7 +173,7 @@ class NodeProcess:
         raise NeverReady(f"{self.name}: not ready in {timeout_s} s:\n{self.log_tail()}")
 
     def kill(self) -> None:
-        """SIGKILL; return when the process is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         if self._process is None:
             return
         self.note_crash()
@@ -185,17 +185,17 @@ class NodeProcess:
         self.after_kill()
 
     def lose_data(self) -> None:
-        """Remove all that is in the data directory, which may be a mount."""
+        """Empty the data directory without removing it, since it may be a mount point."""
         for path in self.address.data_dir.iterdir():
             shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
 
     def retire(self) -> None:
-        """Kill a process that may end by itself because its member was removed."""
+        """Kill the process of a removed member. An earlier exit does not count as a crash."""
         self._killed = True
         self.kill()
 
     def terminate(self) -> int:
-        """SIGTERM; return the exit code, after a SIGKILL if it does not come in time."""
+        """Send SIGTERM, or SIGKILL after a timeout, and return the exit code."""
         assert self._process is not None
         self._killed = True
         self._process.terminate()
@@ -208,13 +208,13 @@ class NodeProcess:
         return code
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Suspend the process with SIGSTOP."""
         if self.running:
             self.paused = True
             os.kill(self.pid, signal.SIGSTOP)
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Resume the process with SIGCONT."""
         if self.running and self.paused:
             os.kill(self.pid, signal.SIGCONT)
         self.paused = False

@@ -24,11 +24,11 @@ VARIABLES = ("PYTHONPATH", "PYTHONSAFEPATH")
 
 
 class NotInClone(Exception):
-    """The released commit can not be had, as in a shallow clone; the text says so."""
+    """The commit of a release is missing from this clone, for example a shallow one."""
 
 
 def source(commit: str = FIRST) -> Path:
-    """Return the folder that holds the ``dqlite_py`` of a release; raises NotInClone."""
+    """Return the directory that contains a release's ``dqlite_py``. Raises NotInClone."""
     named = os.environ.get("DQLITE_PY_TEST_CACHE")
     cache = Path(named) if named else Path.home() / ".cache" / "dqlite-py-tests"
     place = cache / f"released-{commit}"

@@ -1,12 +1,12 @@
-/* A disk that loses what was not synced, and syncs slowly: an LD_PRELOAD library for tests.
+/* An LD_PRELOAD library that emulates a disk with slow syncs and loss of unsynced writes.
  *
  * Every change to a file below JEPSEN_DISK_ROOT is preceded by a record in JEPSEN_DISK_JOURNAL
  * that says how to undo it, and every completed fsync or fdatasync is followed by a record that
  * says which changes it made durable. After a SIGKILL the tester walks the journal backwards and
- * undoes what no sync covered; see shim.py, which knows the same format. Names in a directory
+ * undoes what no sync covered; see lossy_disk.py, which reads this format. Directory entries
  * (create, rename, unlink) are changes of the directory, durable when the directory is synced.
  *
- * A process that issues system calls without libc, such as a Go program, passes this by.
+ * The library has no effect on a process that bypasses libc, such as a Go program.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -108,7 +108,7 @@ static void note(struct record *record, const void *bytes, size_t length) {
         die("journal record");
 }
 
-/* Keep what [offset, offset + count) of the file holds now, and its size. */
+/* Journal the file's size and its current bytes in [offset, offset + count). */
 static void keep_bytes(int fd, uint64_t offset, size_t count) {
     struct stat now;
     REAL(pread64);
@@ -149,7 +149,7 @@ static uint64_t directory_of(const char *path) {
     return stat(copy, &now) == 0 ? now.st_ino : 0;
 }
 
-/* Two names and where a replaced or removed file was kept, each ended by a zero byte. */
+/* Two paths and that of the saved copy of a replaced or removed file, each NUL-terminated. */
 static void keep_names(uint32_t kind, const char *first, const char *second, const char *kept) {
     char names[3 * PATH_MAX];
     size_t length = 0;

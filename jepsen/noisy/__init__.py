@@ -2,5 +2,5 @@
 
 ``suite`` runs the ``phases`` on servers in a ``sandbox``. The ``kubernetes`` load, the well-behaved
 ``tenant`` and the ``attacker`` are ``child`` processes. ``checks`` gives the verdict, and
-``report`` the latency and memory figures.
+``report`` the latency and memory statistics.
 """

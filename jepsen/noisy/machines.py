@@ -58,7 +58,7 @@ class Machine:
         self._usage = Usage(0, disk_bytes)
 
     def sample(self) -> Usage:
-        """Measure, and return the extremes since ``reset``. Also fills the disk if asked to."""
+        """Measure, and return the extremes since ``reset``. Fills the disk if ``is_filling``."""
         with self._lock:
             if self.is_filling:
                 fill(self.disk / "filler")

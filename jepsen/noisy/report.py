@@ -1,4 +1,4 @@
-"""The latency and memory figures of a run, and their presentation as text."""
+"""The latency and memory statistics of a run, and their presentation as text."""
 
 from __future__ import annotations
 

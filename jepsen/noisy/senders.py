@@ -1,4 +1,4 @@
-"""How an attack reaches a server: through the driver, or as an encoded gRPC or HTTP request.
+"""Senders of attacks: through the driver, or as pre-encoded gRPC or HTTP requests.
 
 Requests are encoded once and large responses are not decoded, which leaves the CPU to the servers.
 """

@@ -46,7 +46,7 @@ LOADS = ("kubernetes", "tenant")
 
 @dataclass(frozen=True)
 class Options:
-    """What to run. ``quiet`` and ``together`` last twice as long as the other phases."""
+    """The parameters of a run. ``quiet`` and ``together`` last twice as long as other phases."""
 
     phases: tuple[str, ...] = ()
     phase_s: float = 15.0

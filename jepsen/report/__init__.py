@@ -1,1 +1,1 @@
-"""What a run leaves behind for a human being."""
+"""The human-readable report of a run."""

@@ -1,4 +1,4 @@
-"""The numbers of a run: latencies, and what each fault did to the service."""
+"""The statistics in a report: latencies, and the effect of each fault on availability."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ QUANTILES = (0.5, 0.95, 0.99, 1.0)
 
 @dataclass(frozen=True, slots=True)
 class FaultWindow:
-    """What clients met between the start and the end of one fault.
+    """The service that clients got during one fault.
 
-    ``recovery_s`` is from the end of the fault to the first answer to something asked after it;
-    None if there was none.
+    ``recovery_s`` is the time from the end of the fault to the first success of a request sent
+    after it, or None if there was none.
     """
 
     nemesis: str
@@ -31,7 +31,7 @@ class FaultWindow:
 
 
 def fault_windows(events: Sequence[Event], operations: Sequence[Operation]) -> list[FaultWindow]:
-    """Return the figures of every fault of a history."""
+    """Return the statistics of every fault in a history."""
     names = [
         str((event.value or {}).get("nemesis", ""))
         for event in events
@@ -64,7 +64,7 @@ def fault_windows(events: Sequence[Event], operations: Sequence[Operation]) -> l
 
 
 def latencies_ms(operations: Sequence[Operation]) -> dict[str, dict[str, float]]:
-    """Return quantiles of the latency of answered operations by kind, in milliseconds."""
+    """Return the latency quantiles of successful operations by kind, in milliseconds."""
     kinds: dict[str, list[float]] = {}
     for each in operations:
         if each.is_ok and each.completion is not None:
@@ -80,13 +80,13 @@ def latencies_ms(operations: Sequence[Operation]) -> dict[str, dict[str, float]]
 
 
 def quantile_of(ordered: Sequence[float], quantile: float) -> float:
-    """Return a quantile of values in ascending order: the least value that reaches it."""
+    """Return a quantile of sorted values, by the nearest-rank method."""
     place = min(len(ordered) - 1, max(0, round(quantile * len(ordered) + 0.4999) - 1))
     return ordered[place]
 
 
 def figures(events: Sequence[Event], operations: Sequence[Operation]) -> dict[str, Any]:
-    """Return all numbers as a JSON object."""
+    """Return the latency and fault statistics as a JSON object."""
     return {
         "latency_ms": latencies_ms(operations),
         "faults": [asdict(window) for window in fault_windows(events, operations)],
@@ -94,7 +94,7 @@ def figures(events: Sequence[Event], operations: Sequence[Operation]) -> dict[st
 
 
 def _longest_gap_s(answers_ns: Sequence[int], start_ns: int, stop_ns: int) -> float:
-    """Return the longest time without any answer within a window."""
+    """Return the longest time without a successful operation within a window."""
     moments = [start_ns, *(each for each in answers_ns if start_ns < each < stop_ns), stop_ns]
     return _seconds(max(after - before for before, after in pairwise(moments)))
 

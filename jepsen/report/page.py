@@ -1,4 +1,4 @@
-"""The report of a run: one HTML page, two plots, the numbers, and the history as EDN."""
+"""Writes the report of a run: an HTML page, two plots, statistics, and the history as EDN."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Workloads by name: every module of this package that defines one is found by itself.
+"""The workloads, which generate requests. Every module of this package is searched for them.
 
-Any of them runs under mutual TLS if ``-tls`` follows its name; some do in the matrix.
+The suffix ``-tls`` runs any workload under mutual TLS. The matrix includes some such variants.
 """
 
 from __future__ import annotations
@@ -36,5 +36,5 @@ def find_workload(name: str) -> type[Workload]:
 
 
 def under_tls(name: str) -> bool:
-    """Tell whether a name asks for mutual TLS."""
+    """Return whether a workload name selects mutual TLS."""
     return name.endswith(TLS)

@@ -1,8 +1,9 @@
-"""alchemy-bank: the accounts of sql-bank in a program of SQLAlchemy, one engine for all threads.
+"""The ``alchemy-bank`` workload: ``sql-bank`` through SQLAlchemy, with one shared engine.
 
-With the defaults money moves by updates that compute in the database. Who reads objects, changes
-them and writes them back asks for SERIALIZABLE: by the defaults another program may write in
-between, as on a file. Neither may change the total that any read sees.
+With the default isolation level, transfers use UPDATE statements that compute in the database.
+Transfers that load objects, change them and write them back use SERIALIZABLE, because by default
+another program may write in between, as with an SQLite file. Neither kind may change the total that
+any read sees.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ INSERT INTO accounts VALUES {", ".join(f"({each}, {BALANCE})" for each in range(
 
 
 class AlchemyBank(Workload):
-    """Accounts whose total never changes, as objects."""
+    """Transfers between bank accounts that are mapped to ORM objects."""
 
     name = "alchemy-bank"
     needs_sql = True
@@ -47,7 +48,7 @@ class AlchemyBank(Workload):
         from sqlalchemy import orm
 
         class Account:
-            """A row of accounts."""
+            """A row of the table ``accounts``."""
 
             id: Any
             balance: Any
@@ -103,12 +104,12 @@ class AlchemyBank(Workload):
         try:
             done = move(session, value["from"], value["to"], value["amount"])
             session.commit()
-        except self._sa.exc.IntegrityError:  # a balance below zero: nothing has happened
+        except self._sa.exc.IntegrityError:  # the balance would be negative, so nothing was changed
             return False
         return done
 
     def _update(self, session: Any, source: int, target: int, amount: int) -> bool:
-        """Give first, so that a refusal has something to undo."""
+        """Credit the target first, so that a refused debit has something to roll back."""
         account = self._account
         for number, change in ((target, amount), (source, -amount)):
             changed = {"balance": account.balance + change}
@@ -126,7 +127,7 @@ class AlchemyBank(Workload):
 
     @contextmanager
     def _session(self, cluster: Cluster, level: str) -> Iterator[Any]:
-        """Give a session of the ORM; its exceptions become outcomes."""
+        """Yield an ORM session, and convert its exceptions to outcomes."""
         with outcomes():
             try:
                 engine = self._engine_of(cluster).execution_options(isolation_level=level)
@@ -136,7 +137,7 @@ class AlchemyBank(Workload):
                 raise (error.orig or error) from error
 
     def _engine_of(self, cluster: Cluster) -> Any:
-        """Return the program's engine, a new one where members have come or gone."""
+        """Return the shared engine, recreating it if the membership has changed."""
         names = cluster.names
         with self._guard:
             if self._engine is None or names != self._names:

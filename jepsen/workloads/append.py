@@ -1,8 +1,8 @@
-"""append: transactions that append to lists and read them, for the search for cycles.
+"""The ``append`` workload: transactions on lists, for the search for dependency cycles.
 
-A list is one value. A transaction reads the lists that it needs, then writes them in one etcd
-transaction that is guarded by their mod revisions; a guard that does not hold means that nothing
-happened. The reads that count are those inside the guarded transaction.
+Each list is the value of one key. A transaction reads its lists, then writes them in one etcd
+transaction that compares their mod revisions. If the comparison fails, nothing happened. The
+history records the reads inside that etcd transaction.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ READ_SHARE = 0.45
 
 
 class Appends(Workload):
-    """Lists under transactions of up to four micro-operations."""
+    """Runs transactions of up to four reads and appends on lists."""
 
     name = "append"
 
@@ -56,7 +56,7 @@ class Appends(Workload):
 
 
 def transact(client: EtcdClient, micro: Sequence[Sequence[Any]]) -> Answer:
-    """Do one transaction; raises Aborted if a list changed between reading and writing."""
+    """Run one transaction. Raises Aborted if a list changed between the read and the write."""
     keys = sorted({key for _, key, _ in micro})
     try:
         first = client.call(rpc.TxnRequest(success=[get(key) for key in keys]), TIMEOUT_S)
@@ -99,7 +99,7 @@ def _read(keys: Sequence[str], responses: Any) -> tuple[dict[str, list[int]], di
 
 
 def _answers(micro: Sequence[Sequence[Any]], lists: dict[str, list[int]]) -> list[list[Any]]:
-    """Return the micro-operations with what their reads saw, own appends included."""
+    """Return the micro-operations with the results of the reads, own appends included."""
     current = {key: list(values) for key, values in lists.items()}
     answers = []
     for name, key, value in micro:

@@ -1,9 +1,9 @@
-"""auth: users ask for keys while what they may do, and who they are, is changed.
+"""The ``auth`` workload: users access keys while their permissions and passwords change.
 
-A right is one user's access to one range of keys. Half of the rights come and go by permissions of
-the user's role, the others by roles of the user. Regular users get new passwords; guests, who may
-do nothing, are deleted and made anew. Everybody also tries old passwords, tokens of logins that are
-over, and no token at all.
+A right is one user's access to one key range. Half of the rights are granted and revoked as
+permissions of the user's role, and the other half by granting and revoking a role. Regular users
+get new passwords. Guests, who have no rights, are deleted and recreated. Clients also try old
+passwords, invalidated tokens, and no token at all.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ OUTCOMES = {
 
 @dataclass
 class Right:
-    """One user's access to one range; ``role`` is what the user is granted for it, if anything."""
+    """One user's access to one range. If ``role`` is set, granting that role gives the access."""
 
     user: str
     range: str
@@ -51,21 +51,21 @@ class Right:
 
 @dataclass
 class Account:
-    """What is believed of a user: the versions of the password that may be good."""
+    """The password versions of a user that may currently be valid."""
 
     versions: list[int] = field(default_factory=list)
     newest: int = 0
 
 
 Token = tuple[str, int]
-"""A token, and the version of the password that it was got with."""
+"""A token, and the version of the password that obtained it."""
 
 
 class Users(Workload):
-    """Requests of users whose rights, passwords and existence change."""
+    """Sends requests as users whose rights, passwords and accounts keep changing."""
 
     name = "auth"
-    flags = ("--bcrypt-cost=4",)  # else most of the processors' time would go into passwords
+    flags = ("--bcrypt-cost=4",)  # otherwise password hashing would take most of the CPU
     login = Login(ROOT, "secret")
 
     def __init__(self, random: Random, scale: Scale) -> None:
@@ -101,7 +101,7 @@ class Users(Workload):
         return f"p{next(self._ranges)}/"
 
     def _right(self, user: str, *, by_role: bool) -> Right:
-        """Return a right that nobody knows, on a range of its own."""
+        """Return a right that has never been granted, on a new range."""
         if by_role and self._roles:
             role, keys = self._roles.pop()
             return Right(user, keys, role)
@@ -132,7 +132,7 @@ class Users(Workload):
         if _change(session, "permit", key, value, change_of(right)) is not None:
             right.granted = not right.granted
         elif session.process != process:
-            # With a change that may come at any time nothing would be certain of this right.
+            # The change may take effect at any time, so this right can no longer be checked.
             self._rights[place] = self._right(right.user, by_role=right.role is not None)
 
     def _change_account(self, session: Session) -> None:
@@ -164,7 +164,7 @@ class Users(Workload):
             account.versions = [*account.versions, version]
 
     def _use(self, session: Session) -> None:
-        """Let a user ask for keys, mostly those of a right of his, or log in first."""
+        """Read or write as a user, usually within one of the user's rights, or log in."""
         random = session.random
         right = random.choice(self._rights)
         user = right.user if random.random() < 0.85 else random.choice((*USERS, *GUESTS))
@@ -195,7 +195,7 @@ class Users(Workload):
             del tokens[:-KNOWN_TOKENS]
 
     def _ask(self, session: Session, user: str, keys: str, token: Token | None) -> str | None:
-        """Read or write as a user, or with the harness's own login; return the outcome."""
+        """Read or write as a user or as root, and return the outcome."""
         text, version = token or ("", None)
         value: dict[str, Any] = {"user": user, "range": keys, "version": version}
         node = session.pick()
@@ -235,7 +235,7 @@ class Users(Workload):
 
 
 def _change(session: Session, f: str, key: str, value: Any, request: Any) -> Answer | None:
-    """Ask for a change of users as root."""
+    """Send a change of users or roles as root, and record it."""
     node = session.pick()
 
     def call(_: EtcdClient) -> Answer:
@@ -253,7 +253,7 @@ def _judged(
     call: Callable[[EtcdClient], dict[str, Any]],
     **more: Any,
 ) -> str | None:
-    """Do what somebody may or may not do; a refusal for that reason is an answer."""
+    """Run and record a request that may be denied. A denial counts as its result."""
 
     def judge(client: EtcdClient) -> Answer:
         try:
@@ -276,7 +276,7 @@ def permission_on(role: str, keys: str) -> rpc.AuthRoleGrantPermissionRequest:
 
 
 def change_of(right: Right) -> Any:
-    """Return the request that gives a right, or takes it if it is granted."""
+    """Return the request that grants a right, or revokes it if it is granted."""
     if right.role is not None:
         kind = rpc.AuthUserRevokeRoleRequest if right.granted else rpc.AuthUserGrantRoleRequest
         return kind(**{"name" if right.granted else "user": right.user, "role": right.role})
@@ -302,7 +302,7 @@ def writing(keys: str, value: int, random: Random) -> Any:
 
 
 def values_of(answer: Any) -> list[int]:
-    """Return the values that an answer shows."""
+    """Return the values in a range or transaction response."""
     if isinstance(answer, rpc.TxnResponse):
         answer = answer.responses[0].response_range
     return [int(kv.value) for kv in answer.kvs] if isinstance(answer, rpc.RangeResponse) else []

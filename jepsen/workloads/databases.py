@@ -1,4 +1,4 @@
-"""databases: clients create, drop, limit, list, write and read a few databases on any member."""
+"""The ``databases`` workload: clients create, drop, limit, list and use a few databases."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ READ = statement("SELECT value FROM register")
 
 
 class Databases(Workload):
-    """The life cycle of databases."""
+    """Exercises the lifecycle of databases on all members."""
 
     name = "databases"
     needs_sql = True
@@ -64,10 +64,11 @@ class Databases(Workload):
             _perform(session, "swap", name, None, value=serial)
 
     def _drop_on_a_stale_member(self, session: Session) -> None:
-        """If a member does not serve reads, let it drop a database that it cannot know of.
+        """If a member serves no reads, ask it to drop a database that it cannot know of.
 
-        Every second phase has no other create, drop or quota. A deposed leader serves these one at
-        a time, and the first that it proposes blocks the rest, which would hide a wrong result.
+        Every second phase has no other create, drop or quota request. A deposed leader serves these
+        one at a time, and the first that it proposes blocks the rest, which would hide a wrong
+        result.
         """
         stale, other = session.random.sample(session.cluster.servers, 2)
         if _is_current(session, stale) or not _is_current(session, other):
@@ -101,9 +102,9 @@ def _is_current(session: Session, node: NodeProcess) -> bool:
 
 
 def _perform(session: Session, f: str, name: str, node: NodeProcess | None, **request: Any) -> bool:
-    """Run and record one operation on ``node`` or any member; return whether its result is known.
+    """Run and record one operation on ``node`` or any member. Return whether it has a result.
 
-    "Exists" and "missing" are results, so the checker holds the server to them.
+    "Exists" and "missing" count as results, so the checker verifies them too.
     """
 
     def call(client: EtcdClient) -> Answer:

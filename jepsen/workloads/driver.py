@@ -1,8 +1,8 @@
-"""The way of a program: connections of the driver, and what their exceptions say.
+"""Driver connections for workloads, and the outcomes that the driver's exceptions imply.
 
-The driver promises two things that nobody else here does. ``OutcomeUnknown`` is the only exception
-after which something may have happened, and what it repeats by itself happens once. So everything
-else that it raises is recorded as an operation without effect.
+The driver guarantees that ``OutcomeUnknown`` is the only exception after which a write may have
+taken effect, and that its own retries take effect at most once. Every other exception is therefore
+recorded as an operation without effect.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ UNKNOWN = "UNKNOWN"
 
 
 def url(cluster: Cluster, database: str, random: Random | None = None) -> str:
-    """Return the URL that names every member, in an order of chance so that each is asked."""
+    """Return a URL with all servers, shuffled if ``random`` is given, so that each gets load."""
     nodes = cluster.servers
     if random is not None:
         random.shuffle(nodes)
@@ -30,13 +30,13 @@ def url(cluster: Cluster, database: str, random: Random | None = None) -> str:
 
 
 def security(cluster: Cluster) -> dict[str, str]:
-    """Return the driver's arguments for clusters under TLS."""
+    """Return the driver's TLS arguments, which are empty for a cluster without TLS."""
     return dict(cluster.nodes[0].client_files)
 
 
 @contextmanager
 def outcomes() -> Iterator[None]:
-    """Turn the driver's exceptions into what histories know: no effect, or nobody knows."""
+    """Convert the driver's exceptions to Aborted (no effect) or RpcFailed (unknown outcome)."""
     try:
         yield
     except dqlite_py.OutcomeUnknown as error:
@@ -46,10 +46,10 @@ def outcomes() -> Iterator[None]:
 
 
 class Connections:
-    """One connection for each session and isolation level, opened when it is needed.
+    """One driver connection per session and isolation level, opened on demand.
 
-    A program keeps its connection whatever happens to the servers. Only where members have come or
-    gone it is told anew who they are.
+    As in an application, a connection is kept whatever happens to the servers. It is reopened only
+    when the membership has changed.
     """
 
     def __init__(self, database: str) -> None:
@@ -57,7 +57,7 @@ class Connections:
         self._open: dict[tuple[int, str | None], tuple[list[str], Any]] = {}
 
     def of(self, session: Session, level: str | None = "DEFERRED") -> Any:
-        """Return the session's connection of a level; None if no server answers."""
+        """Return the session's connection for a level, or None if no server is reachable."""
         names, place = session.cluster.names, (session.number, level)
         known, connection = self._open.get(place, ([], None))
         if connection is not None and known == names:
@@ -80,7 +80,7 @@ class Connections:
         return dqlite_py.connect(url(session.cluster, self._database, session.random), **given)
 
     def lay_out(self, session: Session, script: str) -> None:
-        """Make the database and run a script in it; raises Refused if there is no way in time."""
+        """Create the database and run a script in it. Raises RpcFailed on failure."""
         try:
             connection = self.connect(session, create=True, timeout_s=OPENING_S)
             connection.executescript(script)
@@ -89,7 +89,7 @@ class Connections:
             raise Refused("UNAVAILABLE", f"no database before the start: {error}") from error
 
     def each_member(self, session: Session, ask: Callable[[Any], bool]) -> None:
-        """Let ``ask`` read on each member, by a connection that knows no other."""
+        """Call ``read`` for each member, with a connection that knows only that member."""
         for node in session.cluster.servers:
             there = f"dqlite://{node.address.client}/{self._database}"
 
@@ -106,6 +106,6 @@ class Connections:
             session.repeat(attempt, within_s=OPENING_S)
 
     def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
         while self._open:
             self._open.popitem()[1][1].close()

@@ -1,9 +1,10 @@
-"""driver-append: programs that append to lists in SQL and read them, through the driver.
+"""The ``driver-append`` workload: programs that append to and read lists through the driver.
 
-Most say nothing of isolation, as most programs do; the others ask for each level there is. Reads
-before the first write are steps of their own, and ``checkers/isolation.py`` knows which steps are
-one transaction. The lists are of four kinds, so that what a statement touches is not always what it
-names: rows, a text that grows, rows behind a view, a text that a trigger writes.
+Half of the programs use the default isolation level, and the others cover every other level. Reads
+before the first write are recorded as separate steps, and ``checkers/isolation.py`` groups the
+steps into transactions. Lists are stored in four ways, so that a statement does not always touch
+the table that it names: as rows, as a growing text, as rows behind a view, and as a text that a
+trigger writes.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ STALENESS_MS = 500
 STRICT, BOUNDED = "linearizable", f"bounded({STALENESS_MS / 1000})"
 CONSISTENCIES = (STRICT, BOUNDED, "local")
 LEVELS = (*("DEFERRED",) * 5, *("SERIALIZABLE",) * 3, "IMMEDIATE", None)
-"""What programs ask for; None is ``autocommit``, where more than one statement needs a BEGIN."""
+"""The isolation levels to draw from. None is autocommit, where several statements need a BEGIN."""
 LAYOUT = """
 CREATE TABLE elements(id INTEGER PRIMARY KEY, list TEXT NOT NULL, element INTEGER NOT NULL);
 CREATE INDEX elements_by_list ON elements(list);
@@ -61,18 +62,18 @@ KINDS = (
     ("INSERT INTO front(list, element) VALUES(?, ?)", _ROWS.format("front")),
     ("INSERT INTO posts(list, element) VALUES(?, ?)", _TEXT.format("feeds")),
 )
-"""How a list is appended to and read; its number says of which kind it is."""
+"""The append and read statements of each kind of list. A list's number selects its kind."""
 
 Micro = Sequence[Sequence[Any]]
 
 
 class DriverAppends(Workload):
-    """Programs of up to four statements, at every isolation level."""
+    """Runs programs of up to four statements, at every isolation level."""
 
     name = "driver-append"
     needs_sql = True
     letter: ClassVar[str] = "d"
-    """What the lists' names begin with; no other workload's do."""
+    """The prefix of the lists' names, which is unique among the workloads."""
 
     def __init__(self, random: Random, scale: Scale) -> None:
         super().__init__(random, scale)
@@ -106,7 +107,7 @@ class DriverAppends(Workload):
             self._together(session, connection, micro, {"isolation": level or "AUTOCOMMIT"})
 
     def close(self, session: Session) -> None:
-        """Read every list on each member, so that nothing lost or doubled stays unseen."""
+        """Read every list on each member, to reveal lost or duplicated elements."""
 
         def read(connection: Any) -> bool:
             return all(self._read(session, connection, ["r", key, None]) for key in self._used)
@@ -118,15 +119,15 @@ class DriverAppends(Workload):
         return [check_list_append(transactions(operations)), check_staleness(operations)]
 
     def layout(self) -> str:
-        """Return the script that makes the lists."""
+        """Return the script that creates the tables."""
         return LAYOUT
 
     def answer(self, done: Sequence[Any]) -> Answer:
-        """Return the answer of an operation whose micro-operations came to this."""
+        """Return the response of an operation, given its completed micro-operations."""
         return Answer(done)
 
     def run(self, connection: Any, name: str, key: str, value: Any, **how: str) -> Sequence[Any]:
-        """Run one micro-operation as a statement; return it with its answer."""
+        """Run one micro-operation as a statement, and return it with its result."""
         append, read = KINDS[int(key[1:]) % len(KINDS)]
         if name == "append":
             connection.execute(append, (key, value))
@@ -137,7 +138,7 @@ class DriverAppends(Workload):
     def _read(
         self, session: Session, connection: Any, micro: Sequence[Any], consistency: str = STRICT
     ) -> bool:
-        """Read one list, perhaps an older state of it; tell whether there was an answer."""
+        """Read one list at the given consistency, and return whether the read succeeded."""
         extra: dict[str, Any] = {"serializable": consistency != STRICT}
         if consistency == BOUNDED:
             extra["max_staleness_ms"] = STALENESS_MS
@@ -145,7 +146,7 @@ class DriverAppends(Workload):
         def work() -> Answer:
             with outcomes():
                 done = self.run(connection, *micro, consistency=consistency)
-                connection.commit()  # what IMMEDIATE reads holds up all writers
+                connection.commit()  # under IMMEDIATE, even a read blocks all writers
                 return self.answer([done])
 
         done = session.record("txn", work, value=[micro], extra=extra, reads_only=True)
@@ -154,7 +155,7 @@ class DriverAppends(Workload):
         return done is not None
 
     def _step_by_step(self, session: Session, connection: Any, micro: Micro, level: str) -> None:
-        """Run statements as they come; the first write begins a transaction."""
+        """Record each read before the first write separately, and the rest as one operation."""
         extra = {"isolation": level, "program": f"{self.letter}{next(self._programs)}"}
         first = next(place for place, each in enumerate(micro) if each[0] == "append")
         for each in micro[:first]:
@@ -169,7 +170,7 @@ class DriverAppends(Workload):
         self._together(session, connection, micro[first:], extra)
 
     def _undo(self, connection: Any, key: str) -> None:
-        """Append what nobody may ever see: to a history it is a value from nowhere."""
+        """Append an element and roll it back. The checker reports it if any read sees it."""
         connection.execute("SAVEPOINT undone")
         self.run(connection, "append", key, next(self._values))
         connection.execute("ROLLBACK TO undone")
@@ -178,7 +179,7 @@ class DriverAppends(Workload):
     def _together(
         self, session: Session, connection: Any, micro: Micro, extra: dict[str, Any]
     ) -> None:
-        """Run statements that are one transaction, and commit them."""
+        """Run statements as one transaction and commit it."""
 
         def work() -> Answer:
             with outcomes():

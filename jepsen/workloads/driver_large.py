@@ -1,9 +1,11 @@
-"""driver-large: the programs of driver-append, but each append changes every row of a large table.
+"""The ``driver-large`` workload: ``driver-append``, with appends that rewrite a large table.
 
-So a transaction goes in parts, and must take effect as one on every member. Each row carries the
-number of the last append: a read that finds two numbers, or not that of the newest element, saw a
-part. Servers divide from 64 KiB on here, so that many such transactions fit into a run. The
-workload ``driver-huge`` leaves them as they are, and writes 12 MiB at a time.
+Each transaction is therefore replicated in parts, and must still be atomic on every member. Every
+row carries the number of the last append. A read that finds two numbers, or not that of the newest
+element, has seen part of a transaction.
+
+The servers split transactions above 64 KiB here, so that many fit into a run. The ``driver-huge``
+workload keeps the default limit and writes 12 MiB at a time.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from jepsen.workloads.driver_append import DriverAppends
 from jepsen.workloads.session import Answer
 
 FILLER_BYTES = 3800
-"""So that each row has a page of its own."""
+"""Large enough that each row has its own page."""
 SMALL_ROWS = 40
 HUGE_ROWS = 3_000
 LAYOUT = """
@@ -43,7 +45,7 @@ FROM ballast"""
 
 
 class DriverLarge(DriverAppends):
-    """Transactions in parts, by limits that are lowered."""
+    """Runs transactions that exceed a lowered limit, and so are replicated in parts."""
 
     name = "driver-large"
     letter = "l"
@@ -69,7 +71,7 @@ class DriverLarge(DriverAppends):
 
 
 class DriverHuge(DriverLarge):
-    """Transactions above the product's own limit of an undivided one."""
+    """Runs transactions that exceed the default limit, and so are replicated in parts."""
 
     name = "driver-huge"
     in_matrix = False

@@ -1,9 +1,9 @@
-"""feed-append: the lists of sql-append, half of the reads from copies that a feed of changes keeps.
+"""The ``feed-append`` workload: ``sql-append``, with half of the reads served from a feed.
 
-Each client has a copy in memory, made of nothing but the feed, from whatever member. To read it
-writes a mark and follows until the mark comes. So the copy shows every transaction that was
-acknowledged before, and the same checkers judge it as any linearizable read. An old row that is not
-the one of the copy ends the run.
+Each client keeps an in-memory copy of the lists, built only from the change feed of any member. To
+read, the client writes a marker and follows the feed until the marker arrives. The copy then
+includes every transaction acknowledged earlier, so the checkers treat it as a linearizable read. If
+the old row of a change differs from the copy, the run fails.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from jepsen.workloads.sql_append import LAYOUT, Micro, SqlAppends, answered
 from jepsen.workloads.workload import Scale
 
 FEED_SHARE = 0.5
-ANEW_SHARE = 0.1  # of reads, before which the copy connects anew, to any member
+ANEW_SHARE = 0.1  # of reads, before which the copy reconnects to a random member
 KEEP = "PRAGMA change_log=ON"
 MARKS = "CREATE TABLE marks(mark TEXT PRIMARY KEY) WITHOUT ROWID"
 FEED_S = 10.0
 
 
 class Copy:
-    """What a feed has told of the lists."""
+    """An in-memory copy of the lists, maintained from a change feed."""
 
     def __init__(self, since: str) -> None:
         self._position = since
@@ -39,7 +39,7 @@ class Copy:
         self._marks: set[str] = set()
 
     def follow(self, session: Session, database: str, mark: str) -> dict[str, list[int]]:
-        """Return the lists as they are behind a mark; raises the driver's exceptions."""
+        """Follow the feed up to ``mark`` and return the lists. Raises driver exceptions."""
         if session.random.random() < ANEW_SHARE:
             self.close()
         while mark not in self._marks:
@@ -76,14 +76,14 @@ class Copy:
             rows[new[key]] = new
 
     def close(self) -> None:
-        """Let go of the connection; the copy stays."""
+        """Close the feed, but keep the data and the position."""
         feed, self._feed = self._feed, None
         if feed is not None:
             feed.close()
 
 
 class FeedAppends(SqlAppends):
-    """Lists in tables, read in the tables and in copies."""
+    """Appends to lists in SQL, and reads them from the tables and from feed copies."""
 
     name = "feed-append"
 

@@ -1,9 +1,9 @@
-"""feed-resume: writers, and feeds that resume at random positions on random members.
+"""The ``feed-resume`` workload: writers, and feeds that resume at random positions and members.
 
-Three clients each keep a feed of the first database open on one member, to show whether a member
-stays silent. The others write, and read short stretches of a feed with gRPC or the asyncio driver.
-New databases appear during the run, so that a lagging member is sent positions in databases that
-it does not know yet.
+Three clients each keep a feed of the first database open on one member, to reveal a member that
+stays silent. The other clients write, and read short stretches of a feed with gRPC or the asyncio
+driver. New databases appear during the run, so that a lagging member is sent positions in databases
+that it does not know yet.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class Reading:
 
 
 class FeedResume(Workload):
-    """Change feeds under faults."""
+    """Writes transactions and resumes their change feeds at random positions."""
 
     name = "feed-resume"
     needs_sql = True
@@ -196,7 +196,7 @@ class FeedResume(Workload):
         *,
         is_endless: bool = False,
     ) -> Reading:
-        """Read and record a feed of ``node``, or of the driver if there is no node."""
+        """Read and record a feed from ``node``, or through the driver if ``node`` is None."""
         request = sql.ChangesRequest(database=log.database.name, tables=tables, since=since)
         reading = Reading()
 

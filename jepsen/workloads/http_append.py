@@ -1,4 +1,4 @@
-"""http-append: the lists of sql-append over plain HTTP, as any language asks for them."""
+"""The ``http-append`` workload: ``sql-append`` over plain HTTP."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from jepsen.workloads.sql_append import SqlAppends
 
 
 class HttpAppends(SqlAppends):
-    """Transactions of one request each, and reads of every level."""
+    """Sends each transaction as one HTTP request, and reads at every consistency level."""
 
     name = "http-append"
     letter = "h"

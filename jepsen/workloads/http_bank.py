@@ -1,4 +1,4 @@
-"""http-bank: the transfers of sql-bank over plain HTTP, in one request each."""
+"""The ``http-bank`` workload: ``sql-bank`` over plain HTTP, with one request per transfer."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from jepsen.workloads.sql_bank import SqlBank
 
 
 class HttpBank(SqlBank):
-    """Accounts whose total never changes."""
+    """Transfers money between accounts over HTTP."""
 
     name = "http-bank"
     keyed_share = 0.0

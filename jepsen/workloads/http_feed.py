@@ -1,7 +1,7 @@
-"""http-feed: the lists of http-append, and what ``GET /db/changes`` tells of them.
+"""The ``http-feed`` workload: ``http-append``, with clients that follow ``GET /db/changes``.
 
-A few clients follow the feed from the beginning, a while at a time and each time at any member.
-At the end each has read up to a last write, so that nothing may be missing in what it was told.
+A few clients read the feed from its beginning, in short stretches and from a random member each
+time. At the end, each reads up to a final write, so its feed must be complete.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from jepsen.workloads.session import Aborted, Answer, Session
 from jepsen.workloads.sql import OPENING_TRIES_S
 
 FOLLOWERS = 3
-FOLLOW_SHARE = 0.2  # of what these clients do
-MOST_TRANSACTIONS = 100  # at a time
+FOLLOW_SHARE = 0.2  # of the operations of a follower
+MOST_TRANSACTIONS = 100  # per stretch
 SILENT_S = 0.5
 
 
 class HttpFeed(HttpAppends):
-    """Lists whose changes are followed."""
+    """Appends to lists over HTTP, and follows their change feed."""
 
     name = "http-feed"
     letter = "f"
@@ -72,7 +72,7 @@ class HttpFeed(HttpAppends):
             session.repeat(follow, within_s=OPENING_TRIES_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
-        # Others may have lists in databases of their own.
+        # Workloads that share the cluster may have lists in other databases.
         own = [each for each in operations if each.f != "txn" or self._is_own(each)]
         return [*super().check(operations, events), check_feed(own)]
 
@@ -80,7 +80,7 @@ class HttpFeed(HttpAppends):
         return all(str(key).startswith(self.letter) for _, key, _ in operation.request)
 
     def _follow(self, session: Session, number: int, last: list[Any] | None = None) -> bool:
-        """Go on where a follower was; return whether it has been told of ``last``."""
+        """Continue a follower's feed, and return whether it delivered ``last``."""
 
         def call(client: EtcdClient) -> Answer:
             told: list[Any] = []
@@ -101,7 +101,7 @@ class HttpFeed(HttpAppends):
 def _appended(
     op: str, table: str = "", old: Any = None, new: Any = None, **_: Any
 ) -> list[list[Any]]:
-    """Return lists with the elements that a change has added to them."""
+    """Return [list, element] for each element that a change appended."""
     assert op in {"insert", "update"}, op
     if table == "elements":
         return [[new["list"], new["element"]]]

@@ -1,4 +1,4 @@
-"""kv: every request of etcd's key-value service on a few keys, held to a model of all of it."""
+"""The ``kv`` workload: all kinds of etcd key-value requests, checked against a full model."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HISTORY_DEPTH = 50
 
 
 class WholeStore(Workload):
-    """Puts, deletes, ranges now and in the past, and transactions."""
+    """Sends puts, deletes, transactions, and ranges at current and past revisions."""
 
     name = "kv"
 
@@ -93,7 +93,7 @@ class WholeStore(Workload):
         return [key, target, relation, random.randint(0, high)]
 
     def _ops(self, random: Random) -> list[dict[str, Any]]:
-        """Return ops that write no key twice, which etcd refuses."""
+        """Return random ops that write no key twice, since etcd would refuse that."""
         ops: list[dict[str, Any]] = []
         free = random.sample(KEYS, len(KEYS))
         for _ in range(random.randint(0, 3)):

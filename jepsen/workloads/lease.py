@@ -1,4 +1,4 @@
-"""lease: keys live as long as their lease, never shorter, and are gone when it is."""
+"""The ``lease`` workload: keys must live exactly as long as their lease."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CLOSING_PAUSE_S = 0.5
 
 
 class Leases(Workload):
-    """Grants, renewals, revocations, keys that hang on leases, and reads of them."""
+    """Grants, renews and revokes leases, attaches keys to them, and reads the keys."""
 
     name = "lease"
 
@@ -75,7 +75,7 @@ class Leases(Workload):
             self._keys.append(key)
 
     def close(self, session: Session) -> None:
-        """Look at the youngest keys until they are gone, or should long have been."""
+        """Poll the newest keys until they are gone, or well past their expiry."""
         left = self._keys[-CLOSING_KEYS:]
 
         def look() -> bool:
@@ -93,7 +93,7 @@ class Leases(Workload):
 
 
 def grant(session: Session, lease: int, ttl_s: int) -> Answer | None:
-    """Make a lease; None if it is not known to exist."""
+    """Grant a lease. Returns None unless the grant was acknowledged."""
 
     def call(client: EtcdClient) -> Answer:
         answer = client.call(rpc.LeaseGrantRequest(TTL=ttl_s, ID=lease), TIMEOUT_S)
@@ -103,7 +103,7 @@ def grant(session: Session, lease: int, ttl_s: int) -> Answer | None:
 
 
 def revoke(session: Session, lease: int) -> None:
-    """End a lease and delete what hangs on it."""
+    """Revoke a lease, which deletes its keys."""
 
     def call(client: EtcdClient) -> Answer:
         answer = client.call(rpc.LeaseRevokeRequest(ID=lease), TIMEOUT_S)
@@ -113,7 +113,7 @@ def revoke(session: Session, lease: int) -> None:
 
 
 def keep_alive(session: Session, lease: int) -> Answer | None:
-    """Renew a lease; the answer's TTL is 0 if there is none."""
+    """Renew a lease. The TTL in the response is 0 if the lease does not exist."""
 
     def call(client: EtcdClient) -> Answer:
         answer = client.keep_alive(lease, TIMEOUT_S)

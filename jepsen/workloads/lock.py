@@ -1,9 +1,9 @@
-"""lock: locks and offices on leases, and writes that only their holder may do.
+"""The ``lock`` workload: locks and elections on leases, and writes by their holders.
 
-Half of the names are locks of the lock service, the others offices of the election service. A
-holder writes with a fence (the store compares the create revision of the holder's key, or is asked
-to proclaim) and without one. Some holders never renew their lease, and all go on writing for a
-while after they lost or gave up what they held: the fence must refuse them.
+Half of the names belong to the lock service and half to the election service. A holder writes both
+with and without a fence. A fenced write compares the create revision of the holder's key, or is a
+Proclaim. Some holders never renew their lease, and all keep writing for a while after they lost or
+released their lock. The fence must refuse those writes.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ NOT_LEADER = "election: not leader"
 
 @dataclass
 class Hold:
-    """What a client believes to hold."""
+    """A lock or leadership that a client believes it holds."""
 
     name: str
     key: str
     token: int
     writes_left: int | None = None
-    """How many more writes are tried after the end of the hold; None while it lasts."""
+    """The number of writes still to attempt after the hold has ended; None while it lasts."""
 
 
 @dataclass
 class Contender:
-    """One client: its lease, and its hold if it has one."""
+    """The state of one client: its lease and, if it has one, its hold."""
 
     lease: int = 0
     ttl_s: int = 0
@@ -57,7 +57,7 @@ class Contender:
 
 
 class Locks(Workload):
-    """Clients that stand in line for a few names."""
+    """Makes clients compete for a few locks and elections."""
 
     name = "lock"
 
@@ -81,7 +81,7 @@ class Locks(Workload):
         else:
             self._use(session, contender, contender.hold)
         if session.process != process and contender.hold is None:
-            # A request of unknown outcome may still take or give up what hangs on this lease.
+            # A request of unknown outcome may still acquire or release a lock on this lease.
             contender.lease = 0
 
     def _begin(self, session: Session, contender: Contender) -> None:
@@ -129,7 +129,7 @@ def _renew(session: Session, contender: Contender) -> None:
     if answer.value["ttl_s"] > 0:
         contender.renewed_s = asked_s
         return
-    contender.negligent = True  # there is nothing to renew any more
+    contender.negligent = True  # the lease has expired
     if contender.hold is None:
         contender.lease = 0
     elif contender.hold.writes_left is None:
@@ -137,7 +137,7 @@ def _renew(session: Session, contender: Contender) -> None:
 
 
 def _acquire(session: Session, contender: Contender) -> None:
-    """Stand in line for a name; whoever waits too long leaves it with an unknown outcome."""
+    """Wait for a random lock or election. A timeout leaves the outcome unknown."""
     name = session.random.choice((*LOCKS, *OFFICES))
 
     def call(client: EtcdClient) -> Answer:
@@ -169,7 +169,7 @@ def _leader(value: dict[str, Any]) -> election.LeaderKey:
 
 
 def _write_fenced(session: Session, hold: Hold, value: dict[str, Any]) -> bool:
-    """Write as the holder; return whether the store took the client for it."""
+    """Attempt a fenced write. Returns False only if the fence is known to have refused it."""
 
     def compare(client: EtcdClient) -> Answer:
         guard = rpc.Compare(

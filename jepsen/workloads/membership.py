@@ -1,7 +1,7 @@
-"""membership: learners come and go in the list of members, which is linearizable.
+"""The ``membership`` workload: clients add and remove learners and list the members.
 
-The learners that clients add never start: they change nobody's quorum, so any number of changes
-can be asked for. Voters come and go by the nemesis `member`, not here.
+The learners never start. They do not affect the quorum, so any number of changes can be requested.
+Voters are changed by the ``member`` nemesis instead.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from jepsen.workloads.workload import Scale, Workload
 
 OPENING_TRIES_S = 20.0
 NOWHERE = "192.0.2."
-"""The beginning of addresses that are kept for documentation: nobody is there."""
+"""The prefix of TEST-NET-1, an address range reserved for documentation."""
 
 
 class Members(Workload):
-    """Adding, removing and listing learners that exist by name only."""
+    """Adds, removes and lists learners that never start."""
 
     name = "membership"
 
@@ -89,7 +89,7 @@ def _add(session: Session, peer: str) -> None:
 
 
 def _remove(session: Session, peer: str) -> None:
-    """Remove by peer URL: a list gives the id, and a member that it does not show is no member."""
+    """Look up a member's id by its peer URL and remove it. Aborts if it is not listed."""
 
     def call(client: EtcdClient) -> Answer:
         try:

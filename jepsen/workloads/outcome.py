@@ -1,8 +1,8 @@
-"""What an error says about a request: that it did not happen, or that nobody knows.
+"""Classifies an error as a definite failure or an unknown outcome.
 
-etcd's rule, which every product here claims to follow: UNAVAILABLE, a timeout, a cancelled call
-and a changed leader leave the outcome open; any other error of the server is a refusal before
-the request was proposed.
+Every product here claims to follow etcd's rule. UNAVAILABLE, a timeout, a cancelled call and a
+leader change leave the outcome unknown. Any other server error means that the request was refused
+before it was proposed.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from jepsen.client import Refused
 from jepsen.history import FAIL, INFO
 
 NEVER_SENT = ("failed to connect to all addresses", "connection attempt timed out before")
-"""What gRPC says when it had no connection to send the request on."""
+"""gRPC's messages for a request that had no connection to be sent on."""
 
 DEFINITE_TEXTS = frozenset(
     {
@@ -51,12 +51,12 @@ DEFINITE_CODES = frozenset(
 
 
 def never_sent(error: Refused) -> bool:
-    """Tell whether the request never left the client."""
+    """Return whether the request never left the client."""
     return error.code == "UNAVAILABLE" and error.text.startswith(NEVER_SENT)
 
 
 def classify(error: Refused, *, reads_only: bool = False) -> str:
-    """Return ``fail`` if the request certainly did nothing, else ``info``."""
+    """Return ``fail`` if the request certainly had no effect, otherwise ``info``."""
     if reads_only or never_sent(error):
         return FAIL
     if error.text in DEFINITE_TEXTS or error.code in DEFINITE_CODES:

@@ -1,7 +1,8 @@
-"""One SQL database over plain HTTP, in place of ``sql.Database``: SQL workloads take either.
+"""An SQL database accessed over plain HTTP, as a replacement for ``sql.SharedDatabase``.
 
-What a status says is part of what is tested: after any but 200 nothing has happened, so clients of
-rqlite may turn to the next server. In an answer, an error says whether nobody knows.
+The meaning of the HTTP status is under test too. After any status other than 200, nothing has
+happened, so an rqlite client may retry on another server. In a response with status 200, the error
+text states whether the outcome is unknown.
 """
 
 from __future__ import annotations
@@ -26,10 +27,10 @@ KEEP: Final = "PRAGMA change_log=ON"
 
 
 class HttpDatabase(Database):
-    """Has no idempotency keys, versions and interactive transactions."""
+    """A database over HTTP, without idempotency keys, versions or interactive transactions."""
 
     def create(self, session: Session, *layout: sql.Statement) -> None:
-        """Make the database and what is in it; raises Refused if there is no way in time."""
+        """Create the database and its schema. Raises RpcFailed on a timeout."""
         self._opener = _opener(session.cluster.nodes[0].client_files)
         self._scheme = "https" if session.cluster.nodes[0].client_files else "http"
 
@@ -40,7 +41,8 @@ class HttpDatabase(Database):
             except Refused:
                 return False
             except Aborted as refused:
-                return EXISTS in str(refused)  # all of it, by an attempt of unknown outcome
+                # An earlier attempt of unknown outcome created everything.
+                return EXISTS in str(refused)
             return True
 
         if not session.repeat(attempt, within_s=OPENING_TRIES_S):
@@ -55,9 +57,9 @@ class HttpDatabase(Database):
         key: str = "",
         expected_version: int = 0,
     ) -> list[Rows]:
-        """Run statements in one request; return the rows of each.
+        """Run statements in one request and return the rows of each.
 
-        Raises Aborted if nothing has happened, Refused if that is not known.
+        Raises Aborted if nothing took effect, and RpcFailed if the outcome is unknown.
         """
         del session
         assert (key, expected_version) == ("", 0)
@@ -66,7 +68,7 @@ class HttpDatabase(Database):
     def query(
         self, client: EtcdClient, statement: sql.Statement, **consistency: int
     ) -> tuple[Rows, int]:
-        """Return the rows, and no version. Raises Aborted or Refused."""
+        """Return the rows, and 0 in place of a version. Raises Aborted or RpcFailed."""
         level = "linearizable"
         if consistency["consistency"] != sql.LINEARIZABLE:
             level = "none"
@@ -76,15 +78,15 @@ class HttpDatabase(Database):
         return rows, 0
 
     def keep_changes(self, client: EtcdClient) -> None:
-        """Let what changes from now on be told."""
+        """Enable the change log of the database."""
         self._ask(client.address, "/db/execute?", [sql.Statement(sql=KEEP)])
 
     def changes(
         self, client: EtcdClient, since: str, silent_s: float
     ) -> Iterator[tuple[str, list[dict[str, Any]]]]:
-        """Yield positions and what has changed up to each, until nothing comes for ``silent_s``.
+        """Yield (position, changes) until the feed is silent for ``silent_s`` or is closed.
 
-        It ends when the connection does. Raises Aborted if nothing is told at all.
+        Raises Aborted if the server refuses the feed or reports an error.
         """
         path = f"/db/changes?database={self.name}&since={since}"
         with self._answer(client.address, path, None, silent_s) as answer:
@@ -118,7 +120,7 @@ class HttpDatabase(Database):
     def _answer(
         self, address: str, path: str, said: bytes | None, timeout_s: float
     ) -> Iterator[Any]:
-        """Ask a member; raises Aborted for any status but 200, and if nobody listens."""
+        """Send a request. Raises Aborted for a refused connection or a status other than 200."""
         request = urllib.request.Request(f"{self._scheme}://{address}{path}", said)
         try:
             answer = self._opener.open(request, timeout=timeout_s)
@@ -134,11 +136,11 @@ class HttpDatabase(Database):
 
 
 def _opener(files: Mapping[str, str]) -> urllib.request.OpenerDirector:
-    """Return what asks under TLS if clients have files for it."""
+    """Return a URL opener that uses the given TLS files, if any."""
     context = ssl.create_default_context(cafile=files.get("cafile"))
     if "certfile" in files:
         context.load_cert_chain(files["certfile"], files.get("keyfile"))
-    # An answer never comes from a proxy of the environment.
+    # Ignore proxies that are configured in the environment.
     handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
     return urllib.request.build_opener(*handlers)
 

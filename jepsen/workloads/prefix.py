@@ -1,7 +1,7 @@
-"""prefix: sets in etcd's keys and in SQL, from the end of one cluster into the life of the next.
+"""The ``prefix`` workload: sets in etcd keys and in SQL, across disaster recovery.
 
-A cluster that is brought back from a snapshot, or from one survivor, may lose writes under this
-workload alone. Each write tells its place in the log, so it is known which may be gone.
+A cluster that is recovered from a snapshot or from one survivor loses writes. Each response reveals
+the write's position in the log, so the checker knows which writes may be gone.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FOLDER = b"prefix/"
 
 
 class Prefixes(Workload):
-    """Elements that are added to two stores and read back."""
+    """Adds elements to the key-value store and to an SQL table, and reads them back."""
 
     name = "prefix"
     needs_sql = True
@@ -66,7 +66,7 @@ class Prefixes(Workload):
         answer = client.call(request, TIMEOUT_S)
         if answer.HasField("error"):
             raise StatementRefused(answer.error)
-        # Twice the index of its entry in the log, or one less if others have written since.
+        # A version is twice the log index of the write, or one less if others have written since.
         return Answer(element, {"order": (answer.version + 1) // 2})
 
     def _read(self, session: Session, store: str) -> bool:

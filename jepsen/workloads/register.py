@@ -1,4 +1,4 @@
-"""register: reads, writes and compare-and-swap of single keys, each a linearizable register."""
+"""The ``register`` workload: reads, writes and compare-and-swap on single keys."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ VALUES = 5
 
 
 class RotatingKeys:
-    """A few live keys; each retires after its share of operations, so that checks stay small."""
+    """A small set of active keys. Each is replaced after some operations, to keep checks cheap."""
 
     def __init__(self, prefix: str, live: int, operations_each: int) -> None:
         self._prefix = prefix
@@ -31,7 +31,7 @@ class RotatingKeys:
         self._left = {f"{prefix}{number}": operations_each for number in range(live)}
 
     def pick(self, random: Random) -> str:
-        """Return a live key and count one operation on it."""
+        """Return a random active key and count one operation on it."""
         with self._guard:
             key = random.choice(list(self._left))
             self._left[key] -= 1
@@ -42,12 +42,12 @@ class RotatingKeys:
             return key
 
     def sample(self, random: Random, most: int) -> list[str]:
-        """Return up to ``most`` picks of live keys, with repetition."""
+        """Return between one and ``max_count`` active keys, possibly with repetitions."""
         return [self.pick(random) for _ in range(random.randint(1, most))]
 
 
 class Registers(Workload):
-    """Single keys under reads, writes and swaps."""
+    """Reads, writes and swaps single keys, each of which must be linearizable."""
 
     name = "register"
 

@@ -1,4 +1,4 @@
-"""The store's requests in the form of the histories, and their translation to etcd's messages."""
+"""Converts key-value requests and responses between history form and etcd's messages."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ RELATIONS = {
 
 
 def message(op: Mapping[str, Any], **more: Any) -> Any:
-    """Return an op as etcd's request message."""
+    """Convert an op to an etcd request message."""
     key = op["key"].encode()
     if op["op"] == "put":
         return rpc.PutRequest(
@@ -51,13 +51,13 @@ def message(op: Mapping[str, Any], **more: Any) -> Any:
 
 
 def wrapped(op: Mapping[str, Any]) -> rpc.RequestOp:
-    """Return an op as a part of a transaction."""
+    """Convert an op to a RequestOp of a transaction."""
     field = {"put": "request_put", "delete": "request_delete_range", "range": "request_range"}
     return rpc.RequestOp(**{field[op["op"]]: message(op)})
 
 
 def response_json(op: Mapping[str, Any], answer: Any) -> dict[str, Any]:
-    """Return the answer to an op as the histories write it."""
+    """Convert the response to an op to its history form."""
     if op["op"] == "put":
         return {"prev_kv": kv_json(answer.prev_kv) if answer.HasField("prev_kv") else None}
     if op["op"] == "delete":
@@ -70,14 +70,14 @@ def response_json(op: Mapping[str, Any], answer: Any) -> dict[str, Any]:
 def ask_one(
     client: EtcdClient, op: Mapping[str, Any], timeout_s: float = TIMEOUT_S, **more: Any
 ) -> Answer:
-    """Do one op by itself."""
+    """Send one op as a request of its own."""
     answer = client.call(message(op, **more), timeout_s)
     value = {"succeeded": True, "responses": [response_json(op, answer)]}
     return Answer(value, {"revision": answer.header.revision})
 
 
 def comparison(compare: tuple[str, str, str, Any] | list[Any]) -> rpc.Compare:
-    """Return a comparison as etcd's message."""
+    """Convert a comparison to an etcd message."""
     key, target, relation, operand = compare
     operand_field = {"value": operand.encode()} if target == "value" else {FIELDS[target]: operand}
     return rpc.Compare(
@@ -86,7 +86,7 @@ def comparison(compare: tuple[str, str, str, Any] | list[Any]) -> rpc.Compare:
 
 
 def ask_txn(client: EtcdClient, txn: Mapping[str, Any], timeout_s: float = TIMEOUT_S) -> Answer:
-    """Do one transaction."""
+    """Send one transaction."""
     request = rpc.TxnRequest(
         compare=[comparison(each) for each in txn["compare"]],
         success=[wrapped(op) for op in txn["success"]],

@@ -1,4 +1,4 @@
-"""rewind: clients add elements to etcd's keys and to SQL, while one client rewinds the backups.
+"""The ``rewind`` workload: clients write to keys and SQL, while one client rewinds the backups.
 
 Some SQL transactions also rewrite a whole table, so that they span several log entries.
 """
@@ -39,7 +39,7 @@ BULK_ROWS, BULK_ROW_BYTES = 50, 1900  # more than the lowered size of one log en
 REWIND_PAUSE_S = 1.5
 REWINDS_PER_LISTING = 3
 RECENT_S = (4.0, 15.0, 60.0)
-FINAL_REWINDS = (4, 60)  # at least and at most; otherwise one for every five seconds of the run
+FINAL_REWINDS = (4, 60)  # minimum and maximum; in between, one per five seconds of the run
 CATCH_UP_TIMEOUT_S = 60.0
 SCHEMA = (
     "CREATE TABLE element(position INTEGER PRIMARY KEY, id, is_large)",

@@ -1,4 +1,4 @@
-"""One client of a run: it asks any member, one operation at a time, and writes down what it saw."""
+"""One client of a run, which sends one operation at a time to any member and records it."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ PREFER_RUNNING = 0.9
 
 
 class Aborted(Exception):
-    """The operation was given up, certainly without effect."""
+    """The operation was abandoned and certainly had no effect."""
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What an operation came to know: the value and the additions of its completion."""
+    """The result of a successful operation: the ``value`` and ``extra`` of its completion."""
 
     value: Any = None
     extra: Mapping[str, Any] | None = None
@@ -55,7 +55,7 @@ class Session:
         self._clients: dict[str, EtcdClient] = {}
 
     def pick(self) -> NodeProcess:
-        """Return any member, mostly one whose process runs."""
+        """Return a random server, preferring those that are running."""
         nodes = self.cluster.servers
         running = [node for node in nodes if node.running]
         if running and self.random.random() < PREFER_RUNNING:
@@ -79,7 +79,7 @@ class Session:
         reads_only: bool = False,
         node: NodeProcess | None = None,
     ) -> Answer | None:
-        """Ask one member for one operation and record it; None if its answer is not known."""
+        """Send one operation to one member and record it. Returns None unless it succeeded."""
         node = node or self.pick()
         return self.record(
             f,
@@ -102,7 +102,7 @@ class Session:
         reads_only: bool = False,
         node: str | None = None,
     ) -> Answer | None:
-        """Do one operation, whoever is asked, and record it; None if its answer is not known."""
+        """Run ``work`` as one operation and record it. Returns None unless it succeeded."""
         invocation = self.history.invoke(
             self.process, f, key=key, value=value, node=node, extra=extra
         )
@@ -123,16 +123,16 @@ class Session:
         return answer
 
     def renew(self) -> None:
-        """Go on as a new process: the last operation may still be under way."""
+        """Continue under a new process number, as the last operation may still be in flight."""
         self.process += self._count
 
     def rest(self, rate_per_s: float) -> None:
-        """Wait for the time between two operations at this session's share of the rate."""
+        """Sleep for a random interval that gives this session its share of the rate."""
         mean_s = self._count / rate_per_s
         self.stopping.wait(min(self.random.expovariate(1 / mean_s), 4 * mean_s))
 
     def repeat(self, work: Callable[[], bool], within_s: float) -> bool:
-        """Repeat until ``work`` returns true; false if time runs out."""
+        """Call ``work`` until it returns true. Returns False if the time runs out."""
         deadline = time.monotonic() + within_s
         while time.monotonic() < deadline:
             if work():
@@ -147,7 +147,7 @@ class Session:
 
 
 def kv_json(kv: Any) -> dict[str, Any]:
-    """Return a key-value pair as the histories write it."""
+    """Convert a key-value pair to its history form."""
     return {
         "key": kv.key.decode(),
         "value": kv.value.decode(),
@@ -159,11 +159,11 @@ def kv_json(kv: Any) -> dict[str, Any]:
 
 
 def put(key: str, value: str, **fields: Any) -> rpc.RequestOp:
-    """Return a put inside a transaction."""
+    """Return a put operation for a transaction."""
     request = rpc.PutRequest(key=key.encode(), value=value.encode(), **fields)
     return rpc.RequestOp(request_put=request)
 
 
 def get(key: str, **fields: Any) -> rpc.RequestOp:
-    """Return a range of one key inside a transaction."""
+    """Return a single-key range operation for a transaction."""
     return rpc.RequestOp(request_range=rpc.RangeRequest(key=key.encode(), **fields))

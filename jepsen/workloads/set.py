@@ -1,4 +1,4 @@
-"""set: integers are added and read back; none that was acknowledged may be missing."""
+"""The ``set`` workload: integers are added to sets, and none that was acknowledged may be lost."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CLOSING_TRIES_S = 20.0
 
 
 class Sets(Workload):
-    """Each element is a key of its own below the set's prefix."""
+    """Adds and reads set elements, each stored as a key under the set's prefix."""
 
     name = "set"
 

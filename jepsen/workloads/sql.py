@@ -1,9 +1,9 @@
-"""One SQL database as the workloads see it: any member is asked, and errors say what happened.
+"""Access to an SQL database for workloads, with errors classified by their outcome.
 
-An error of SQLite in an answer means that nothing took effect, and so does whatever ends an
-interactive transaction before its commit is sent. For the rest the rule of ``outcome`` holds. A
-request under an idempotency key is sent again, to any member, while its outcome is unknown; some
-good answers are thrown away, so that this happens without faults too.
+An SQLite error in a response means that nothing took effect. So does any failure of an interactive
+transaction before its commit is sent. Other errors follow the rule in ``outcome``. A request with
+an idempotency key is retried on any member while its outcome is unknown. Some successful responses
+are discarded on purpose, so that retries also happen without faults.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from jepsen.workloads.session import AFTER_NO_CONNECTION_S, TIMEOUT_S, Aborted, 
 T = TypeVar("T")
 Rows = list[list[Any]]
 Run = Callable[..., Rows]
-"""Runs a statement, given with its parameters, in a transaction."""
+"""A function that runs one statement, with its parameters, in the current transaction."""
 
 TRANSACTION_S = 4.0
 OTHERS_WAIT_MS = 500
@@ -34,7 +34,7 @@ COMMIT = sql.TransactRequest(commit=sql.TransactRequest.Commit())
 
 
 class StatementRefused(Aborted):
-    """SQLite refused a statement, and with it the whole request; ``name`` is that of its code."""
+    """SQLite refused a statement, and so the whole request. ``name`` names the error code."""
 
     def __init__(self, error: sql.StatementError) -> None:
         super().__init__(f"{error.name}: {error.message}")
@@ -50,7 +50,7 @@ class Database:
         self._serials = itertools.count()
 
     def create(self, session: Session, *layout: sql.Statement) -> None:
-        """Make the database and what is in it; raises Refused if there is no way in time."""
+        """Create the database and its schema. Raises RpcFailed on a timeout."""
         key = self.new_key()
 
         def attempt() -> bool:
@@ -78,9 +78,9 @@ class Database:
         key: str = "",
         expected_version: int = 0,
     ) -> list[Rows]:
-        """Run statements in one request; return the rows of each.
+        """Run statements in one request and return the rows of each.
 
-        Raises StatementRefused, or Refused.
+        Raises StatementRefused or RpcFailed.
         """
         request = sql.ExecuteRequest(
             database=self.name,
@@ -100,9 +100,9 @@ class Database:
     def query(
         self, client: EtcdClient, statement: sql.Statement, **consistency: int
     ) -> tuple[Rows, int]:
-        """Return the rows, and the version of the database that they are true of.
+        """Return the rows and the database version at which they were read.
 
-        ``consistency`` are fields of QueryRequest. Raises StatementRefused, or Refused.
+        ``consistency`` holds fields of QueryRequest. Raises StatementRefused or RpcFailed.
         """
         request = sql.QueryRequest(database=self.name, statement=statement, **consistency)
         pieces = client.query(request, TIMEOUT_S)
@@ -113,9 +113,9 @@ class Database:
     def transact(
         self, session: Session, client: EtcdClient, work: Callable[[Run], T], *, key: str = ""
     ) -> T:
-        """Do ``work`` in an interactive transaction and commit it; return what ``work`` returns.
+        """Run ``work`` in an interactive transaction, commit, and return its result.
 
-        Raises Aborted if nothing of it took effect, Refused if that is not known.
+        Raises Aborted if nothing took effect, and RpcFailed if the outcome is unknown.
         """
         begin = sql.TransactRequest.Begin(
             database=self.name, timeout_ms=OTHERS_WAIT_MS, idempotency_key=key
@@ -141,7 +141,7 @@ class Database:
 
 
 class _Commit:
-    """Commits at the first call; the later ones ask what became of it."""
+    """A callable that commits on its first call, and looks up the outcome on later calls."""
 
     def __init__(self, stream: Stream, begin: sql.TransactRequest.Begin) -> None:
         self._stream: Stream | None = stream
@@ -159,7 +159,7 @@ class _Commit:
 
 
 def statement(text: str, *parameters: Any) -> sql.Statement:
-    """Return a statement with integers and texts as its parameters."""
+    """Return a statement with integer and text parameters."""
     values = [
         sql.Value(integer=value) if isinstance(value, int) else sql.Value(text=value)
         for value in parameters
@@ -168,10 +168,10 @@ def statement(text: str, *parameters: Any) -> sql.Statement:
 
 
 def _insist(session: Session, client: EtcdClient, ask: Callable[[EtcdClient], Any]) -> Any:
-    """Ask one member after the other until the outcome is known; raises Refused if it stays open.
+    """Retry a request on random members until its outcome is known. Raises RpcFailed.
 
-    An error of SQLite decides nothing once the same request may be under way elsewhere, except that
-    others have written: a version that is gone does not return.
+    Once an earlier attempt may be in flight, an SQLite error decides nothing. The exception is a
+    version conflict, because an outdated version never becomes current again.
     """
     deadline_s = time.monotonic() + PATIENCE_S
     loses_answer = session.random.random() < LOST_ANSWERS_SHARE
@@ -195,9 +195,9 @@ def _insist(session: Session, client: EtcdClient, ask: Callable[[EtcdClient], An
 
 
 def _next(stream: Stream, request: sql.TransactRequest, *, refusals: bool = False) -> Any:
-    """Return the answer to a request of a transaction.
+    """Send one request of a transaction and return the response.
 
-    Raises StatementRefused unless ``refusals`` are wanted as answers, or Refused.
+    Raises RpcFailed. Raises StatementRefused for an SQLite error, unless ``refusals`` is set.
     """
     stream.send(request)
     answer = next(stream, None)
@@ -218,6 +218,6 @@ def _rows(rows: Sequence[sql.Row]) -> Rows:
 
 
 def plain(value: sql.Value) -> Any:
-    """Return a value as Python has it."""
+    """Convert a protobuf value to a Python value."""
     kind = value.WhichOneof("kind")
     return None if kind is None else getattr(value, kind)

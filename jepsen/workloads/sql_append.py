@@ -1,9 +1,9 @@
-"""sql-append: transactions that append to lists in SQL and read them, for the search for cycles.
+"""The ``sql-append`` workload: SQL transactions on lists, for the search for cycles.
 
-Half of the lists are rows, one for each element, the others one text that grows. Neither minds an
-element that comes twice. Transactions are one request, interactive, or rest on the version of an
-earlier read. Some of those that only read may see an older state, or one that is older by a bounded
-time.
+Half of the lists are stored as one row per element, and the others as a growing text. Both accept
+duplicate elements. A transaction is a single request, an interactive transaction, or a write that
+is conditional on the version of an earlier read. Read-only transactions may also use local or
+bounded-staleness reads.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ Micro = Sequence[Sequence[Any]]
 
 
 class SqlAppends(Workload):
-    """Lists in tables under transactions of up to four micro-operations."""
+    """Runs SQL transactions of up to four reads and appends on lists."""
 
     name = "sql-append"
     needs_sql = True
@@ -93,7 +93,7 @@ class SqlAppends(Workload):
         )
 
     def close(self, session: Session) -> None:
-        """Read every list of the run, so that nothing lost or doubled stays unseen."""
+        """Read every list of the run, to reveal lost or duplicated elements."""
         micro = [["r", key, None] for key in self._used]
         session.repeat(
             lambda: self._read(session, micro, sql.LINEARIZABLE), within_s=OPENING_TRIES_S
@@ -117,7 +117,7 @@ class SqlAppends(Workload):
     def _lists(
         self, client: EtcdClient, micro: Micro, **consistency: int
     ) -> tuple[dict[str, list[int]], int]:
-        """Return the lists that a transaction names as one state shows them, and its version."""
+        """Read a transaction's lists in one query, and return them with their version."""
         keys = json.dumps(sorted({key for _, key, _ in micro}))
         rows, version = self._database.query(client, statement(READ_SOME, keys), **consistency)
         return parsed(rows), version
@@ -141,7 +141,7 @@ class SqlAppends(Workload):
 
 
 def text_of(name: str, key: str, value: int | None) -> tuple[Any, ...]:
-    """Return a micro-operation as SQL with its parameters; a list's number says how it is kept."""
+    """Return a micro-operation as SQL and parameters. The list's number selects its table."""
     if name == "r":
         return READ, key
     return (ADD_ROW, key, value) if int(key[1:]) % 2 else (ADD_TEXT, key, str(value))
@@ -161,7 +161,7 @@ def answer_of(asked: Sequence[Any], rows: Rows) -> Sequence[Any]:
 
 
 def answered(micro: Micro, lists: dict[str, list[int]]) -> Micro:
-    """Return the micro-operations with what their reads saw, own appends included."""
+    """Return the micro-operations with the results of the reads, own appends included."""
     current = {key: list(values) for key, values in lists.items()}
     answers = []
     for name, key, value in micro:

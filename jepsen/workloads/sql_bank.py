@@ -1,8 +1,8 @@
-"""sql-bank: transfers between accounts of one SQL database, and reads of all of them.
+"""The ``sql-bank`` workload: transfers between accounts, and reads of all accounts.
 
-Money moves in three ways: by statements in one request, in an interactive transaction, and by
-balances that were computed from a read and rest on its version. Reads of every consistency must see
-the same total, since each sees one committed state.
+A transfer is a single request, an interactive transaction, or a write of computed balances that is
+conditional on the version of the read. Reads at every consistency level must see the same total,
+because each sees one committed state.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ READ = "SELECT id, balance FROM accounts"
 
 
 class SqlBank(Workload):
-    """Accounts whose total never changes."""
+    """Transfers money between accounts, whose total must never change."""
 
     name = "sql-bank"
     needs_sql = True
@@ -100,7 +100,7 @@ class SqlBank(Workload):
     def _at_once(
         self, session: Session, client: EtcdClient, value: dict[str, Any], key: str
     ) -> bool:
-        """Give first, so that a refusal has something to undo."""
+        """Credit the target first, so that a refused debit has something to roll back."""
         moves = [
             statement(ADD, value["amount"], value["to"]),
             statement(ADD, -value["amount"], value["from"]),

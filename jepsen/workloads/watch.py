@@ -1,4 +1,4 @@
-"""watch: some clients write, others watch from any member and resume where they were."""
+"""The ``watch`` workload: some clients write, while others watch and resume on any member."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ COMPACTED_TEXT = "required revision has been compacted"
 
 @dataclass
 class Watcher:
-    """Where a watcher stands; a new name where it cannot go on without a gap."""
+    """The position of one watcher. Its name changes whenever a compaction forces a gap."""
 
     number: int
     key: str
@@ -43,13 +43,13 @@ class Watcher:
         return f"watcher{self.number}.{self.generation}"
 
     def restart(self, revision: int) -> None:
-        """Begin anew at a revision: what lies before is gone."""
+        """Restart at ``revision`` under a new name, because earlier ones were compacted."""
         self.generation += 1
         self.next_revision = revision
 
 
 class Watches(Workload):
-    """Sessions 0 to 2 watch, the others write."""
+    """Watches in sessions 0 to 2, and writes in all other sessions."""
 
     name = "watch"
 
@@ -90,7 +90,7 @@ class Watches(Workload):
         return {"op": "put", "key": key, "value": f"v{next(self._values)}", "prev_kv": False}
 
     def close(self, session: Session) -> None:
-        """Write once more, and let every watcher of all keys see it."""
+        """Write one last key, and wait until every range watcher has seen it."""
         last = [0]
 
         def write() -> bool:
@@ -123,7 +123,7 @@ class Watches(Workload):
 
 
 def watch_once(session: Session, watcher: Watcher, window_s: float, until: int = 0) -> None:
-    """Watch for a while from where the watcher stands; ends early once it saw ``until``."""
+    """Watch from the watcher's position for ``window_s``, or up to revision ``until``."""
     fields = {
         "watcher": watcher.name,
         "key": watcher.key,
@@ -174,7 +174,7 @@ def _advance(watcher: Watcher, responses: Sequence[dict[str, Any]]) -> None:
 
 
 def _newest(responses: Sequence[dict[str, Any]]) -> int:
-    """Return the newest revision that the watcher knows itself to have reached."""
+    """Return the newest revision in the events and progress notices of a watch."""
     newest = 0
     for response in responses:
         if response["kind"] == "progress":
@@ -185,7 +185,7 @@ def _newest(responses: Sequence[dict[str, Any]]) -> int:
 
 
 def watch_response_json(answer: Any) -> dict[str, Any]:
-    """Return a watch response in the form of the histories."""
+    """Convert a watch response to its history form."""
     if answer.created:
         kind = "created"
     elif answer.canceled:

@@ -1,4 +1,4 @@
-"""The contract of a workload. Adding one is adding a module with a class that calls itself so."""
+"""The base class of workloads. A new workload is a subclass with a ``name``, in this package."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from jepsen.workloads.session import Session
 
 @dataclass(frozen=True)
 class Scale:
-    """How big a run is: clients, their rate together, and its length."""
+    """The size of a run: the number of clients, their combined rate, and the time limits."""
 
     clients: int = 8
     rate_per_s: float = 120.0
@@ -24,45 +24,45 @@ class Scale:
 
 
 class Workload:
-    """What clients do, and what must be true of the answers.
+    """Generates the operations of clients, and checks the resulting history.
 
-    Sessions call ``step`` in parallel, each from a thread of its own; what they share is
-    guarded by the workload. ``close`` runs in one session after all faults have ended.
+    Sessions call ``step`` concurrently, each from its own thread, so a workload must protect its
+    shared state. ``close`` runs in one session after all faults have ended.
     """
 
     name: ClassVar[str]
     compacts: ClassVar[bool] = False
-    """Whether clients compact, so that reading the past may be refused."""
+    """Whether clients compact, so that reads of past revisions may be refused."""
     in_matrix: ClassVar[bool] = True
-    """Whether it is cheap enough to meet every nemesis."""
+    """Whether the workload is cheap enough to run under every nemesis."""
     may_lose_writes: ClassVar[bool] = False
-    """Whether it knows which writes may be gone when a cluster is brought back."""
+    """Whether its checker accounts for the writes that disaster recovery loses."""
     archives: ClassVar[bool] = False
     """Whether the servers archive their changes for point-in-time recovery."""
     needs_sql: ClassVar[bool] = False
-    """Whether clients speak SQL, which etcd does not."""
+    """Whether clients use SQL, which etcd does not serve."""
     package: ClassVar[str | None] = None
-    """What clients need installed besides."""
+    """An additional Python package that the clients need."""
     flags: ClassVar[tuple[str, ...]] = ()
-    """What the servers are started with besides."""
+    """Additional flags for the servers."""
     lowered: ClassVar[tuple[str, ...]] = ()
-    """Limits of the servers that are lower than the product's, by ``jepsen.controls``."""
+    """The server limits that ``jepsen.controls`` lowers for this workload."""
     login: ClassVar[Login | None] = None
-    """Who the harness is where the servers have users."""
+    """The tester's own login, if the workload enables authentication."""
 
     def __init__(self, random: Random, scale: Scale) -> None:
         self.random = random
         self.scale = scale
 
     def open(self, session: Session) -> None:
-        """Lay out what the clients need, before faults begin."""
+        """Create the initial data, before any fault."""
 
     def step(self, session: Session) -> None:
-        """Do one operation."""
+        """Perform one operation."""
         raise AssertionError(f"{self.name} does nothing in session {session.number}")
 
     def close(self, session: Session) -> None:
-        """Read what must be there at the end."""
+        """Read the final state."""
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         """Return the verdicts of this workload's checkers."""

@@ -1,4 +1,4 @@
-"""wr: single etcd transactions of reads and writes of unique values, for the search for cycles."""
+"""The ``wr`` workload: etcd transactions that read and write unique values."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MOST_MICRO_OPERATIONS = 4
 
 
 class ReadsAndWrites(Workload):
-    """A transaction writes a key at most once, which is etcd's rule."""
+    """Runs transactions that write each key at most once, as etcd requires."""
 
     name = "wr"
 
@@ -49,7 +49,7 @@ class ReadsAndWrites(Workload):
 
 
 def transact(client: EtcdClient, micro: Sequence[Sequence[Any]]) -> Answer:
-    """Do one transaction."""
+    """Send one transaction."""
     ops = [put(key, str(value)) if name == "w" else get(key) for name, key, value in micro]
     answer = client.call(rpc.TxnRequest(success=ops), TIMEOUT_S)
     values: list[list[Any]] = []

@@ -1,4 +1,4 @@
-"""The wall clock that a tester sets: what follows it, and what does not."""
+"""The clock shim changes the wall clock of a process and leaves its other clocks alone."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ WAYS = ["time", "seconds", "datetime"]
 
 
 class Server:
-    """A process that says what its clocks show."""
+    """A process that prints readings of its clocks on request."""
 
     def __init__(self, clock: WallClock) -> None:
         self.clock = clock
@@ -76,7 +76,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
 
 
 def ahead_s(server: Server, way: str) -> tuple[float, float]:
-    """Return bounds of how far the shown clock is ahead of the true one."""
+    """Return a lower and an upper bound on the offset of the process's wall clock."""
     before_s = time.time()
     shown_s = server.ask(way)
     return shown_s - time.time(), shown_s - before_s
@@ -112,7 +112,7 @@ def test_the_monotonic_clock_stays_true(server: Server) -> None:
 
 
 @pytest.mark.parametrize("speed", [0.5, 5.0])
-def test_a_drift_goes_on_from_what_the_clock_shows(server: Server, speed: float) -> None:
+def test_a_drift_continues_from_the_current_reading(server: Server, speed: float) -> None:
     server.clock.jump(100.0)
     began_s = time.time()
     server.clock.drift(speed)
@@ -166,7 +166,7 @@ int main(void) {
 
 
 @pytest.mark.parametrize("offset_s", [-DAY_S, DAY_S])
-def test_absolute_deadlines_of_the_shown_clock_are_kept(
+def test_absolute_deadlines_on_the_shifted_clock_are_met(
     server: Server, offset_s: float, tmp_path: Path
 ) -> None:
     (tmp_path / "deadlines.c").write_text(DEADLINES)

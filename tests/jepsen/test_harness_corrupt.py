@@ -1,4 +1,4 @@
-"""Which files the nemesis `corrupt` damages."""
+"""The choice of files that the ``corrupt`` nemesis damages."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FILES = {
 
 
 class Member:
-    """A member that only has files."""
+    """A fake member that has files but no process."""
 
     name = "n1"
 
@@ -41,7 +41,7 @@ class Member:
             path.write_bytes(body)
 
     def flips(self) -> dict[str, list[int]]:
-        """Return the places of the bytes that differ, by file."""
+        """Return the offsets of the changed bytes, by file."""
         found = {}
         for name, body in FILES.items():
             now = (self.address.data_dir / name).read_bytes()
@@ -82,7 +82,7 @@ def test_only_bytes_that_were_written_are_changed(tmp_path: Path) -> None:
             assert all(place >= LOG_BYTES - END_BYTES for place in places)
 
 
-def test_database_files_are_hit_only_by_the_nemesis_for_them(tmp_path: Path) -> None:
+def test_corrupt_db_damages_only_database_files(tmp_path: Path) -> None:
     member = Member(tmp_path)
     nemesis = nemesis_of(FlippedDatabaseBits, member, 1)
     told = nemesis.start()

@@ -1,4 +1,4 @@
-"""The disk that loses what was not synced: that it does, and that it loses nothing else."""
+"""The lossy disk drops unsynced changes and nothing else."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def disk(tmp_path: Path) -> LossyDisk:
 
 
 def crash(disk: LossyDisk, changes: str) -> dict[str, bytes]:
-    """Make changes, crash, lose what was not synced, and return what is left."""
+    """Run ``changes`` in a process that then crashes, and return the surviving files."""
     done = subprocess.run(
         [sys.executable, "-c", WRITER.replace("CHANGES", changes), str(disk.data_dir)],
         env={**os.environ, **disk.environment()},
@@ -60,7 +60,7 @@ def test_bytes_written_after_the_sync_are_lost(disk: LossyDisk) -> None:
     assert disk.dropped == 2
 
 
-def test_the_size_cut_without_a_sync_comes_back(disk: LossyDisk) -> None:
+def test_an_unsynced_truncation_is_undone(disk: LossyDisk) -> None:
     assert crash(disk, MADE + "os.ftruncate(a, 2)") == {"a": b"0123456789"}
 
 
@@ -93,7 +93,7 @@ def test_a_replaced_file_stays_replaced_once_its_directory_is_synced(disk: Lossy
     assert crash(disk, MADE + replace + rename) == {"a": b"new"}
 
 
-def test_a_removed_file_comes_back_whole(disk: LossyDisk) -> None:
+def test_an_unsynced_unlink_is_undone(disk: LossyDisk) -> None:
     assert crash(disk, MADE + 'os.unlink(f"{folder}/a")') == {"a": b"0123456789"}
 
 

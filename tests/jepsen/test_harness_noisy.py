@@ -1,4 +1,4 @@
-"""The noisy-neighbour suite on real servers: a short version, the whole, and the control."""
+"""The noisy-neighbour suite on real servers: a short run, a full run, and the control."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ IMPORTS_TESTS = re.compile(r"^\s*(from|import) tests\b", re.MULTILINE)
 
 
 def sees(pairs: list[grudges.Pair], name: str, names: list[str]) -> set[str]:
-    """Return whom a member can talk with in both directions, itself included."""
+    """Return the members that ``name`` reaches in both directions, including itself."""
     return {o for o in names if (name, o) not in pairs and (o, name) not in pairs}
 
 
@@ -48,7 +48,7 @@ def test_on_a_bridge_one_member_sees_all(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_on_a_ring_everyone_sees_another_majority(seed: int) -> None:
+def test_on_a_ring_each_member_reaches_a_different_majority(seed: int) -> None:
     pairs = grudges.ring(FIVE, Random(seed))
     views = [frozenset(sees(pairs, name, FIVE)) for name in FIVE]
     assert {len(view) for view in views} == {3}
@@ -76,14 +76,14 @@ def test_one_way_cuts_one_direction_only(seed: int) -> None:
         ("OUT_OF_RANGE", "etcdserver: mvcc: required revision has been compacted", FAIL),
     ],
 )
-def test_errors_leave_the_outcome_open_unless_they_are_refusals(
+def test_only_refusals_are_classified_as_definite_failures(
     code: str, text: str, outcome: str
 ) -> None:
     assert classify(Refused(code, text)) == outcome
     assert classify(Refused(code, text), reads_only=True) == FAIL
 
 
-def test_every_pair_is_in_the_matrix_and_the_senseless_ones_say_why() -> None:
+def test_the_matrix_has_every_pair_and_a_reason_for_each_excluded_one() -> None:
     found = cells()
     assert len(found) == len(all_workloads()) * len(all_nemeses())
     left_out = {(cell.workload, cell.nemesis) for cell in found if cell.reason}
@@ -98,12 +98,12 @@ def test_every_pair_is_in_the_matrix_and_the_senseless_ones_say_why() -> None:
     assert left_out == set(SENSELESS) | plain | special
 
 
-def test_a_pair_is_as_senseless_under_tls() -> None:
+def test_an_excluded_pair_is_excluded_under_tls_too() -> None:
     (cell,) = cells(["membership-tls"], ["member"])
     assert cell.reason == SENSELESS["membership", "member"]
 
 
-def test_a_workload_in_sql_says_that_it_cannot_run_on_etcd(
+def test_an_sql_workload_cannot_run_on_etcd(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(DEBIAN_ETCD, sys.executable)  # any file: nothing is started
@@ -112,13 +112,13 @@ def test_a_workload_in_sql_says_that_it_cannot_run_on_etcd(
         execute(replace(options, directory=tmp_path / "run"))
 
 
-def test_the_tester_needs_nothing_of_the_tests() -> None:
+def test_the_tester_does_not_import_the_tests() -> None:
     folder = Path(jepsen.__file__).parent
     found = [path for path in folder.rglob("*.py") if re.search(IMPORTS_TESTS, path.read_text())]
     assert found == []
 
 
-def test_cleaning_ends_what_a_dead_run_left_and_nothing_else(
+def test_clean_removes_only_the_resources_of_dead_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ledgers, "FOLDER", tmp_path / "ledgers")
@@ -129,7 +129,7 @@ def test_cleaning_ends_what_a_dead_run_left_and_nothing_else(
         dead.add_process(left.pid)
         dead.add("folders", str(tmp_path / "gone"))
         (tmp_path / "gone").mkdir()
-        assert ledgers.clean() == []  # its owner lives
+        assert ledgers.clean() == []  # the ledger's owner is alive
         text = (tmp_path / "ledgers" / f"{dead.slot}.json").read_text()
         owner = f'"owner": [{os.getpid()}, {ledgers.start_time(os.getpid())}]'
         assert owner in text
@@ -145,9 +145,7 @@ def test_cleaning_ends_what_a_dead_run_left_and_nothing_else(
             process.wait()
 
 
-def test_a_process_whose_id_was_given_to_another_is_left_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_reused_process_id_is_not_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledgers, "FOLDER", tmp_path / "ledgers")
     with subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"]) as other:
         try:
@@ -158,7 +156,7 @@ def test_a_process_whose_id_was_given_to_another_is_left_alone(
             other.kill()
 
 
-def test_every_deliberate_fault_finds_what_it_replaces() -> None:
+def test_every_control_finds_the_methods_that_it_patches() -> None:
     install = "from jepsen.controls import CONTROLS; [one.install() for one in CONTROLS.values()]"
     done = subprocess.run(
         [sys.executable, "-c", install], cwd=REPOSITORY, capture_output=True, text=True, check=False

@@ -1,4 +1,4 @@
-"""Short runs with real servers: what `make jepsen` does, for a few seconds."""
+"""Runs of a few seconds on real servers, as a smoke test of ``make jepsen``."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ TWO_SECONDS = 2.0
 
 
 class AllSql(Workload):
-    """All workloads in SQL on one cluster, which takes longer to start than they to run."""
+    """All SQL workloads on one cluster, because starting it takes longer than running them."""
 
     name = "all-sql"
     needs_sql = True

@@ -1,4 +1,4 @@
-"""The search against the definition: try every order of every subset."""
+"""Compares the checkers with brute force, which tries every order of every subset."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HISTORIES = 400
 
 
 def random_history(rng: random.Random, count: int, *, revisions: bool) -> list[Operation]:
-    """A few overlapping operations with answers that may or may not be possible."""
+    """Return a few overlapping operations with random, possibly impossible responses."""
     moments = sorted((rng.random(), number) for number in range(count) for _ in range(2))
     kinds = [rng.choice(["read", "write", "cas"]) for _ in range(count)]
     asked: list[Any] = [
@@ -48,7 +48,7 @@ def random_history(rng: random.Random, count: int, *, revisions: bool) -> list[O
 
 
 def possible(operations: list[Operation]) -> bool:
-    """Return whether some order of the answered and some of the unknown operations is legal."""
+    """Return whether the successful operations and some unknown ones have a legal order."""
     answered = [each for each in operations if each.is_ok]
     unknown = [each for each in operations if each.type == INFO and each.f != "read"]
     return any(
@@ -101,7 +101,7 @@ def test_the_search_agrees_with_the_definition(count: int, revisions: bool) -> N
 
 
 def random_lists(rng: random.Random) -> list[Operation]:
-    """Three or four transactions of which all reads are prefixes of one order."""
+    """Return three or four transactions whose reads are all prefixes of one order."""
     order = {"x": [1, 2, 3], "y": [4, 5]}
     appends = [["append", key, value] for key, values in order.items() for value in values]
     rng.shuffle(appends)
@@ -113,7 +113,7 @@ def random_lists(rng: random.Random) -> list[Operation]:
             if all(name != key for _, name, _ in transaction):
                 length = rng.randint(0, len(order[key]))
                 transaction.insert(0, ["r", key, order[key][:length]])
-    # Somebody must have read everything, or the order of the rest would be unknown.
+    # One read must see everything, or the order of the unread appends would be unknown.
     transactions.append([["r", key, values] for key, values in order.items()])
     events: list[Event] = []
     moments = sorted((rng.random(), n) for n in range(len(transactions)) for _ in range(2))
@@ -154,7 +154,7 @@ def test_the_search_for_cycles_agrees_with_the_definition() -> None:
 
 
 def random_store(rng: random.Random) -> list[Operation]:
-    """A few operations of a correct store; one answer may be spoilt."""
+    """Return a few operations of a correct store, in which one response may be corrupted."""
     weather = Weather(unknown=0.35, refused=0.05, pause=0.1)
     events = simulate(rng, whole_store(rng, 6, keys=2), clients=4, weather=weather)
     answered = [event for event in events if event.type == OK]

@@ -1,4 +1,4 @@
-"""The check of read-write transactions against the definition: try every order."""
+"""Compares the read-write checker with brute force, which tries every order."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def transactions(rng: random.Random) -> Iterator[Ask]:
 
 
 def random_transactions(rng: random.Random) -> list[Operation]:
-    """A correct history; one read of it may show another version of its key."""
+    """Return a correct history in which one read may be replaced by another version."""
     weather = Weather(unknown=0.25, refused=0.05, pause=0.1)
     events = simulate(rng, transactions(rng), clients=4, weather=weather)
     reads = [
@@ -93,7 +93,7 @@ def possible(operations: list[Operation]) -> bool:
 
 
 def legal(order: tuple[Operation, ...]) -> bool:
-    """Values alone: the revisions may only make the checker find more."""
+    """Check values only. With revisions, the checker may find additional violations."""
     store = Registers()
     for place, each in enumerate(order):
         if any(later.end < each.start for later in order[place + 1 :]):

@@ -32,7 +32,7 @@ def micro(text: str) -> Micro:
 
 
 def together(*texts: str, outcomes: dict[int, str] | None = None, **extras: Any) -> list[Event]:
-    """All transactions overlap."""
+    """Return a history in which all transactions overlap."""
     events: list[Event] = []
     for process, text in enumerate(texts):
         asked = [[name, key, None if name == "r" else value] for name, key, value in micro(text)]
@@ -47,7 +47,7 @@ def together(*texts: str, outcomes: dict[int, str] | None = None, **extras: Any)
 
 
 def one_by_one(*texts: str, outcomes: dict[int, str] | None = None) -> list[Event]:
-    """Each transaction ends before the next begins; all from different processes."""
+    """Return a history of sequential transactions, each from a different process."""
     events: list[Event] = []
     for process, text in enumerate(texts):
         kind = (outcomes or {}).get(process, OK)
@@ -89,7 +89,7 @@ def test_each_anomaly_of_lists_has_its_name(events: list[Event], kinds: set[str]
     assert append_kinds(events) == kinds
 
 
-def test_a_read_that_may_be_stale_has_no_place_in_time_but_must_show_one_state() -> None:
+def test_a_serializable_read_may_be_stale_but_must_show_one_state() -> None:
     def stale(events: list[Event], process: int) -> list[Event]:
         extra = {"serializable": True}
         return [replace(e, extra=extra) if e.process == process else e for e in events]
@@ -98,7 +98,7 @@ def test_a_read_that_may_be_stale_has_no_place_in_time_but_must_show_one_state()
     assert append_kinds(stale(one_by_one("ax1 ay1", "rx[] ry[1]"), 1)) == {"G-single"}
 
 
-def test_one_client_that_goes_back_in_time_breaks_the_order_of_its_process() -> None:
+def test_a_client_that_reads_an_older_state_violates_process_order() -> None:
     events = together("ax1", "rx[1]")
     late = [replace(event, index=event.index + 4) for event in together("", "rx[]")[1::2]]
     assert append_kinds([*events, *late]) == {"G-single-process"}
@@ -159,7 +159,7 @@ def transactions(rng: random.Random, count: int, store: Any, write: str) -> Iter
         asked: Micro = []
         for key in rng.sample(range(4), rng.randint(1, 4)):
             name = write if rng.random() < 0.5 else "r"
-            # New keys from time to time, so that lists stay short.
+            # Rotate the keys, so that lists stay short.
             key_name = f"{number // 200}.{key}"
             asked.append([name, key_name, next(fresh) if name == write else None])
         yield Ask("txn", asked, lambda asked=asked: store.run(asked))
@@ -187,7 +187,7 @@ def test_histories_of_a_correct_store_pass(kind: str, seed: int) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", range(8))
 def test_a_read_from_the_past_is_found(kind: str, seed: int) -> None:
-    """One read answers nothing, long after its key was written and read."""
+    """One read returns nothing, long after its key was written and read."""
     rng = random.Random(seed)
     events = generated(kind, seed)
     places = [

@@ -40,7 +40,7 @@ LIMIT: Step = ("quota", {"quota_bytes": SMALL}, "done")
 
 
 def history(*steps: Step) -> Log:
-    """Return a history in which ``d`` is created, gets the value 1, and then meets ``steps``."""
+    """Return a history that creates ``d``, writes 1 to it, and then performs ``steps``."""
     log = Log()
     for f, request, result, *kind in (create(), swap(1, [None]), *steps):
         log.do(f, request, result, key=None if f == "list" else "d", kind=kind[0] if kind else OK)

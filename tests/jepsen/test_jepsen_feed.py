@@ -1,4 +1,4 @@
-"""What a feed of changes may leave out, double or turn round: nothing."""
+"""The feed checker detects missing, duplicated and reordered transactions."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ A, B, C = (["a", 1], ["b", 2]), (["a", 3],), (["b", 4],)
 
 
 def told(*feed: Any, whole: bool = True, after: str = OK) -> Any:
-    """Let three transactions be written, the third with the outcome ``after``, and be followed."""
+    """Check ``feed`` against three writes, the third of which has the outcome ``after``."""
     log = Log()
     for elements, kind in ((A, OK), (B, OK), (C, after)):
         log.do("txn", [["append", *one] for one in elements], kind=kind)
@@ -24,7 +24,7 @@ def told(*feed: Any, whole: bool = True, after: str = OK) -> Any:
     return check_feed(log.operations)
 
 
-def test_each_transaction_is_told_once_whole_and_in_order() -> None:
+def test_a_complete_ordered_feed_is_valid() -> None:
     assert told(A, B, C).valid is True
     assert told(A, B, C, after=INFO).valid is True
     assert told(A, B, after=INFO).valid is True
@@ -43,7 +43,7 @@ def test_each_transaction_is_told_once_whole_and_in_order() -> None:
         ((A, B, C, (["a", 9],)), OK, "no one's"),
     ],
 )
-def test_what_is_wrong_has_a_name(feed: Any, after: str, kind: str) -> None:
+def test_each_feed_anomaly_is_reported_by_kind(feed: Any, after: str, kind: str) -> None:
     assert kind in told(*feed, after=after).kinds()
 
 

@@ -50,7 +50,7 @@ def test_what_was_recorded_is_read_back(tmp_path: Path) -> None:
     assert read_history(str(path)) == events
 
 
-def test_operations_pair_what_was_asked_with_what_became_of_it(tmp_path: Path) -> None:
+def test_pairing_matches_invocations_with_completions(tmp_path: Path) -> None:
     swap, unanswered, lost = pair(write(tmp_path / "h").events)
     assert (swap.type, swap.revision, swap.node, swap.start, swap.end) == (OK, 7, "n1", 0, 2)
     assert unanswered.type == lost.type == INFO

@@ -1,4 +1,4 @@
-"""What programs may see at each isolation level: as on one file of SQLite, and nothing else."""
+"""The anomalies that each isolation level allows, which are those of one SQLite file."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.kit.jepsen_log import Log
 
 
 class Programs:
-    """Programs that take turns, each at one level."""
+    """Builds a history of interleaved programs at one isolation level."""
 
     def __init__(self, isolation: str) -> None:
         self.log = Log()
@@ -53,7 +53,7 @@ def test_what_was_read_before_the_first_write_may_change_under_deferred(
     assert ("lost update" in lost.found()) is not allowed
 
 
-def test_what_belongs_to_one_transaction_is_one_under_deferred_too() -> None:
+def test_statements_after_the_first_write_are_one_transaction_under_deferred() -> None:
     programs = Programs("DEFERRED")
     programs.run(1, ["append", "a", 1], ["r", "b", []])
     programs.run(2, ["append", "b", 2], ["r", "a", []])
@@ -75,7 +75,7 @@ def test_no_read_of_a_program_is_stale_or_sees_what_was_refused() -> None:
 
 
 @pytest.mark.parametrize("kind", [FAIL, INFO])
-def test_reads_stand_for_themselves_where_the_write_was_refused_or_nobody_knows(kind: str) -> None:
+def test_reads_are_separate_transactions_if_the_write_failed_or_is_unknown(kind: str) -> None:
     programs = Programs("SERIALIZABLE")
     programs.run(1, ["r", "a", []])
     programs.run(2, ["append", "a", 1])

@@ -16,7 +16,7 @@ Line = tuple[Any, ...]
 
 
 def history(*lines: Line) -> list[Operation]:
-    """Each line: (type, process, f, value) and, for answers with a revision, its extra."""
+    """Build a history from lines of (type, process, f, value), optionally with ``extra``."""
     return pair(
         Event(index, index, kind, process, f, "x", value, extra=extra[0] if extra else {})
         for index, (kind, process, f, value, *extra) in enumerate(lines)
@@ -111,7 +111,7 @@ def test_revisions_order_operations_of_different_keys_too() -> None:
     assert check_registers(pair(events)).kinds() == {"real-time order"}
 
 
-def test_the_violation_names_the_answer_that_nothing_explains() -> None:
+def test_the_violation_names_the_unexplained_response() -> None:
     result = check_registers(
         history(
             (INVOKE, 0, "write", 1), (OK, 0, "write", 1),
@@ -149,7 +149,7 @@ def test_a_read_of_a_value_from_the_past_is_found(seed: int) -> None:
 
 
 def make_stale(rng: random.Random, operations: list[Operation]) -> list[Operation]:
-    """Let one read answer as if it had been asked before a write that had ended already."""
+    """Make one read return the value from before a write that had already completed."""
     reads = [place for place, each in enumerate(operations) if each.f == "read" and each.is_ok]
     rng.shuffle(reads)
     for place in reads:
@@ -211,7 +211,7 @@ def test_membership_changes_are_linearizable() -> None:
 
 
 def unknown_changes(count: int) -> list[Line]:
-    """Return changes of unknown outcome to as many members, none of whom anybody saw."""
+    """Return ``count`` changes of unknown outcome, each to a member that no list shows."""
     lines: list[Line] = []
     for number in range(count):
         asked = {"peer": f"lost{number}", "learner": True}
@@ -224,7 +224,7 @@ def listed(process: int, *names: str) -> list[Line]:
     return [(INVOKE, process, "list", None), (OK, process, "list", answer)]
 
 
-def test_changes_to_members_that_nobody_saw_do_not_explode() -> None:
+def test_changes_to_unobserved_members_do_not_explode() -> None:
     add = {"peer": "b", "learner": True}
     lines = [*listed(0, "a"), *unknown_changes(60), (INVOKE, 1, "add", add), (OK, 1, "add", add)]
     result = check_membership(history(*lines, *listed(0, "a", "b")), time_limit_s=20.0)
@@ -240,7 +240,7 @@ def test_a_change_of_unknown_outcome_that_was_seen_cannot_be_unseen() -> None:
 
 
 def changing_members(rng: random.Random, *, lies: bool) -> list[Line]:
-    """Return changes of few members and lists of them, one of which may be made up."""
+    """Return changes and lists of a few members. With ``lies``, one list is made up."""
     lines, present = listed(0, "a"), {"a"}
     lists = [number for number in range(12) if rng.random() < 0.5] or [11]
     lie = rng.choice(lists) if lies else None
@@ -258,7 +258,7 @@ def changing_members(rng: random.Random, *, lies: bool) -> list[Line]:
     return lines
 
 
-def test_leaving_out_members_that_nobody_saw_changes_no_verdict() -> None:
+def test_dropping_unobserved_members_changes_no_verdict() -> None:
     verdicts = []
     for seed in range(200):
         lines = changing_members(random.Random(seed), lies=seed % 2 == 1)

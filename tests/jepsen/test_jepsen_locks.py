@@ -1,4 +1,4 @@
-"""Locks: nobody else has them while a lease lives, and the fence holds when it has ended."""
+"""The lock checker: mutual exclusion during a lease, and fencing after it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def fenced(
 
 
 def held(ttl_s: int = 2) -> Log:
-    """Process 1 has the lock with token 5, on a lease granted at the beginning."""
+    """Return a history in which process 1 holds the lock with token 5 on a new lease."""
     log = Log()
     log.do("grant", {"id": LEASE, "ttl_s": ttl_s}, {"id": LEASE, "ttl_s": ttl_s}, process=1)
     hold(log, "acquire", 5, 1, LEASE)
@@ -64,7 +64,7 @@ def test_a_released_lock_guards_nothing_and_a_token_has_one_owner() -> None:
     assert "one token for two holders" in kinds(log)
 
 
-def test_nobody_else_has_a_lock_while_its_lease_lives() -> None:
+def test_a_lock_is_exclusive_while_its_lease_lives() -> None:
     log = held()
     log.now_s = 1.9
     hold(log, "acquire", 7, 2)
@@ -81,7 +81,7 @@ def test_nobody_else_has_a_lock_while_its_lease_lives() -> None:
     assert kinds(log) == {"taken while held"}
 
 
-def test_a_holder_may_give_up_early_even_if_it_was_not_told_so() -> None:
+def test_an_unacknowledged_release_may_end_a_hold() -> None:
     for more in ({}, {"kind": INFO}):
         log = held()
         hold(log, "release", 5, 1, LEASE, **more)
@@ -107,7 +107,7 @@ def test_a_holder_is_not_refused_while_its_lease_lives() -> None:
 def test_no_write_is_accepted_once_the_lease_is_known_to_have_ended() -> None:
     log = held()
     log.now_s = 3.0
-    fenced(log, 5, 1, 8, lease=LEASE)  # it may live on for a moment
+    fenced(log, 5, 1, 8, lease=LEASE)  # the lease may outlive its TTL briefly
     assert kinds(log) == set()
     keepalive(log, ttl_s=0)
     fenced(log, 5, 1, 9, lease=LEASE)
@@ -118,20 +118,20 @@ def test_no_write_is_accepted_once_the_lease_is_known_to_have_ended() -> None:
     assert kinds(log) == {"write after the end of the lease"}
 
 
-def test_a_lease_that_nobody_renews_guards_no_writes_for_long() -> None:
+def test_an_unrenewed_lease_must_stop_guarding_writes() -> None:
     log = held()
     log.now_s = 12.1
     fenced(log, 5, 1, 9, lease=LEASE)
     assert kinds(log) == {"write long after the TTL"}
     log = held()
     log.now_s = 9.0
-    log.fault()  # a new leader may have given it its time again
+    log.fault()  # a new leader may have restarted the TTL
     log.now_s = 12.1
     fenced(log, 5, 1, 9, lease=LEASE)
     assert kinds(log) == set()
 
 
-def test_writes_without_a_fence_are_counted_when_they_come_out_of_turn() -> None:
+def test_unfenced_writes_out_of_order_are_counted() -> None:
     log = Log()
     for token, revision in ((5, 6), (7, 8), (5, 9)):
         log.do("unfenced", {"token": token}, {}, key="u", revision=revision)

@@ -1,4 +1,4 @@
-"""The matrix: cells in processes of their own, resumable, none tried again in silence."""
+"""The matrix runs cells in separate processes, can be resumed, and reports every retry."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ directory.mkdir(exist_ok=True)
 
 
 class Bench:
-    """A matrix whose testers are scripts that say what they are told to."""
+    """A matrix whose cells run a script that reports a prescribed verdict."""
 
     def __init__(self, folder: Path) -> None:
         self.said: list[str] = []
@@ -109,7 +109,7 @@ def test_cells_that_ran_for_less_time_are_run_again(bench: Bench) -> None:
     assert len(bench.calls()) == len(CELLS)
 
 
-def test_a_second_try_of_failed_cells_is_told_of(bench: Bench) -> None:
+def test_a_retried_cell_keeps_its_earlier_outcome(bench: Bench) -> None:
     bench.run({"kv": "valid", "set": "violation"})
     bench.calls()
     outcomes = bench.run({"kv": "valid", "set": "valid"}, again_failed=True)
@@ -121,7 +121,7 @@ def test_a_second_try_of_failed_cells_is_told_of(bench: Bench) -> None:
     assert verdicts_of(bench.run({}, again_failed=True)) == ["valid", "valid", "valid"]
 
 
-def test_a_matrix_that_is_stopped_leaves_no_outcome_of_the_cells_under_way(bench: Bench) -> None:
+def test_a_stopped_matrix_leaves_no_outcome_for_running_cells(bench: Bench) -> None:
     def stop(text: str) -> None:
         if "kv under none" in text:
             raise KeyboardInterrupt
@@ -133,7 +133,7 @@ def test_a_matrix_that_is_stopped_leaves_no_outcome_of_the_cells_under_way(bench
     assert bench.calls() == ["set.kill-all", "set.none"]
 
 
-def test_a_tester_that_breaks_is_a_failed_cell_that_says_why(bench: Bench) -> None:
+def test_a_crashed_tester_gives_a_failed_cell_with_the_reason(bench: Bench) -> None:
     outcomes = bench.run({"kv": "dies", "set": "valid"})
     assert verdicts_of(outcomes) == ["failed", "valid", "valid"]
     assert "out of luck" in outcomes[0]["errors"][0]

@@ -1,7 +1,8 @@
-"""Histories of real runs pass, and what is done to them is found.
+"""Recorded histories of real runs are valid, and mutations of them are detected.
 
-Each mutation is made at many places of each history. Where the checker can decide, every one
-must be found; the rate is stated where another order may explain the spoilt answer as well.
+Each mutation is applied at many places in each history. Every mutation must be detected where the
+checker can decide. Where another order may explain the corrupted response, the test states a
+minimum detection rate.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ def test_the_history_of_a_real_run_passes(workload: str) -> None:
         ("driver-large", torn_transaction, 1.0),
     ],
 )
-def test_what_was_done_to_a_real_history_is_found(
+def test_mutations_of_a_real_history_are_detected(
     workload: str, mutation: Mutation, least_rate: float
 ) -> None:
     events = real(workload)
@@ -102,7 +103,7 @@ def test_what_was_done_to_a_real_history_is_found(
     assert sum(found) / TRIES >= least_rate, f"seeds {[s for s, f in enumerate(found) if not f]}"
 
 
-def test_what_is_done_to_a_cluster_that_was_brought_back_is_found() -> None:
+def test_mutations_of_a_recovery_history_are_detected() -> None:
     events = real("prefix")
     assert check_prefix(pair(events), events).valid is True
     for mutation in (lost_element, revived_element):

@@ -1,4 +1,4 @@
-"""The checkers and figures of the noisy-neighbour suite, on constructed histories."""
+"""The checkers and statistics of the noisy-neighbour suite, on constructed histories."""
 
 from __future__ import annotations
 

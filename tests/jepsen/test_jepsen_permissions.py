@@ -1,4 +1,4 @@
-"""Users: what they may do changes at one moment for everybody, and refusals have no effect."""
+"""The auth checker: changes of permissions are atomic, and refused writes have no effect."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def write(log: Log, value: int, outcome: str = DONE, kind: str = OK) -> None:
 
 
 def user() -> Log:
-    """A user with a good password and no right."""
+    """Return a history with a user that has a valid password and no rights."""
     log = Log()
     password(log, 1)
     login(log, 1, DONE)
@@ -62,7 +62,7 @@ def test_a_right_counts_from_its_grant_to_its_revocation() -> None:
     assert kinds(log) == {"served without permission"}
 
 
-def test_whoever_has_a_right_is_not_denied() -> None:
+def test_a_user_with_a_right_must_not_be_denied() -> None:
     log = user()
     permit(log, True)
     read(log, DENIED)
@@ -70,7 +70,7 @@ def test_whoever_has_a_right_is_not_denied() -> None:
 
 
 @pytest.mark.parametrize("outcome", [DONE, DENIED])
-def test_during_a_change_and_after_one_of_unknown_outcome_both_are_right(outcome: str) -> None:
+def test_either_outcome_is_valid_during_a_pending_change(outcome: str) -> None:
     log = user()
     permit(log, True, kind=INFO)
     read(log, outcome)
@@ -84,7 +84,7 @@ def test_during_a_change_and_after_one_of_unknown_outcome_both_are_right(outcome
     assert kinds(log) == set()
 
 
-def test_a_change_that_members_learn_of_one_after_the_other_is_found() -> None:
+def test_a_change_that_reaches_members_at_different_times_is_detected() -> None:
     log = user()
     permit(log, True)
     permit(log, False, kind=INFO)
@@ -93,7 +93,7 @@ def test_a_change_that_members_learn_of_one_after_the_other_is_found() -> None:
     assert kinds(log) == {"served without permission"}
 
 
-def test_a_late_write_of_somebody_without_a_right_is_found_when_it_is_read() -> None:
+def test_an_unauthorized_late_write_is_detected_when_it_is_read() -> None:
     log = user()
     permit(log, True)
     permit(log, False)
@@ -111,7 +111,7 @@ def test_what_was_refused_has_no_effect(fields: dict[str, Any]) -> None:
     assert kinds(log) == {"a refused write took effect"}
 
 
-def test_a_new_password_ends_the_old_one_and_its_tokens() -> None:
+def test_a_new_password_invalidates_the_old_one_and_its_tokens() -> None:
     log = user()
     permit(log, True)
     password(log, 2)
@@ -139,7 +139,7 @@ def test_a_good_login_is_not_refused_and_a_deleted_user_has_none() -> None:
     assert kinds(log) == {"served with a login that is over"}
 
 
-def test_nobody_is_served_without_a_login_and_root_always_is() -> None:
+def test_requests_without_a_login_are_refused_and_root_is_always_served() -> None:
     log = user()
     request = {"token": "none", "range": "p/", "value": None}
     log.do("intrude", request, {"outcome": NOBODY})

@@ -1,4 +1,4 @@
-"""Which writes may be gone after a restore or a reset, and that no others are."""
+"""The prefix checker allows exactly the write losses that a restore or a reset implies."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.kit.jepsen_log import Log
 
 
 class Stores(Log):
-    """Sets in two stores, which count their writes apart."""
+    """Builds a history of sets in two stores, each with its own write positions."""
 
     def add(self, key: str, element: int, order: int, kind: str = OK) -> None:
         more = {"order": order} if kind == OK else {}
@@ -29,7 +29,7 @@ class Stores(Log):
 
 
 def written() -> Stores:
-    """Three writes in each store, in turns."""
+    """Return a history with three writes in each store, alternating between the stores."""
     log = Stores()
     for number in range(3):
         log.add("sql", number, 10 + number)
@@ -37,7 +37,7 @@ def written() -> Stores:
     return log
 
 
-def test_what_was_written_behind_the_snapshot_is_gone_and_nothing_else() -> None:
+def test_only_writes_after_the_snapshot_are_lost() -> None:
     log = written()
     log.cut(sql=11, keys=3)
     log.read("sql", 0, 1)
@@ -51,14 +51,14 @@ def test_what_was_written_behind_the_snapshot_is_gone_and_nothing_else() -> None
     assert log.found() == {}
 
 
-def test_a_write_that_the_snapshot_had_must_be_there() -> None:
+def test_a_write_in_the_snapshot_must_survive() -> None:
     log = written()
     log.cut(sql=11, keys=3)
     log.read("sql", 0)
     assert log.found() == {"lost": 1}
 
 
-def test_a_write_behind_the_snapshot_must_not_come_back() -> None:
+def test_a_write_after_the_snapshot_must_not_return() -> None:
     log = written()
     log.cut(sql=11, keys=3)
     log.read("keys", 0, 1, 2)
@@ -71,7 +71,7 @@ def test_a_write_behind_the_snapshot_must_not_come_back() -> None:
     assert again.found() == {"aborted": 1}
 
 
-def test_what_one_cluster_was_brought_back_with_survives_the_next_cut_too() -> None:
+def test_inherited_writes_survive_the_next_cut() -> None:
     log = written()
     log.cut(sql=11, keys=3)
     log.read("keys", 0, 1)
@@ -82,13 +82,13 @@ def test_what_one_cluster_was_brought_back_with_survives_the_next_cut_too() -> N
 
 def test_all_stores_come_from_one_moment() -> None:
     log = written()
-    log.cut(sql=10, keys=4)  # key 2 was written long after row 1 was there
+    log.cut(sql=10, keys=4)  # key 2 was written long after row 1
     log.read("sql", 0)
     log.read("keys", 0, 1, 2)
     assert log.found() == {"not a prefix": 2}
 
 
-def test_without_a_number_nothing_may_be_missing_before_what_is_there() -> None:
+def test_without_a_position_the_surviving_writes_must_form_a_prefix() -> None:
     whole = written()
     whole.cut(sql=11)
     whole.read("keys", 0, 1)

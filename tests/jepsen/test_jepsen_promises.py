@@ -1,4 +1,4 @@
-"""Sets, banks and leases."""
+"""The checkers of sets, bank accounts and leases."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_elements_of_sets_are_kept() -> None:
     assert sets(("add", 1, FAIL), ("read", [1])) == {"aborted"}
 
 
-def test_an_element_that_nobody_could_read_is_only_counted() -> None:
+def test_an_element_that_no_read_could_see_is_only_counted() -> None:
     log = Log()
     log.do("read", None, [], key="s")
     log.do("add", 1, 1, key="s")
@@ -67,7 +67,7 @@ def test_a_generated_set_passes_until_a_known_element_is_taken_away(seed: int) -
     assert check_sets(pair(events)).valid is True
     reads = [place for place, e in enumerate(events) if e.type == OK and e.f == "read" and e.value]
     place = rng.choice(reads[len(reads) // 2 :])
-    # Whatever a read at the beginning saw is known by now.
+    # Every element that an early read saw is known by now.
     element = events[reads[0]].value[0]
     events[place] = replace(events[place], value=[e for e in events[place].value if e != element])
     assert check_sets(pair(events)).valid is False
@@ -127,7 +127,7 @@ def test_a_lease_lives_for_its_ttl_after_the_last_renewal() -> None:
     assert lease_kinds(log) == set()
 
 
-def test_a_renewal_that_took_long_promises_only_from_when_it_was_asked_for() -> None:
+def test_a_slow_renewal_guarantees_its_ttl_only_from_the_request() -> None:
     log = lease()
     log.now_s = 1.0
     keepalive(log, takes_s=1.5)
@@ -167,7 +167,7 @@ def test_a_fault_or_a_renewal_of_unknown_outcome_gives_the_lease_more_time() -> 
         assert lease_kinds(log) == {"kept past expiry"}
 
 
-def test_a_lease_has_its_time_again_once_the_store_is_back_after_a_fault() -> None:
+def test_a_ttl_may_restart_when_the_store_recovers_from_a_fault() -> None:
     log = lease()
     log.now_s = 1.0
     log.fault()
@@ -199,7 +199,7 @@ def test_nothing_can_be_put_on_a_lease_that_is_gone() -> None:
     assert lease_kinds(log) == {"alive after revoke"}
 
 
-def test_the_keys_of_a_lease_go_together() -> None:
+def test_the_keys_of_a_lease_expire_together() -> None:
     log = lease()
     log.do("put", {"id": "1", "value": "v"}, key="b", revision=3)
     log.now_s = 3.0
@@ -208,7 +208,7 @@ def test_the_keys_of_a_lease_go_together() -> None:
     assert lease_kinds(log) == {"torn expiry"}
 
 
-def test_a_grant_is_not_shorter_than_asked_for() -> None:
+def test_a_granted_ttl_is_not_shorter_than_requested() -> None:
     log = Log()
     log.do("grant", {"id": "1", "ttl_s": 5}, {"id": "1", "ttl_s": 2})
     assert lease_kinds(log) == {"granted for less"}

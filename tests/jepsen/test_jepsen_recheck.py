@@ -33,7 +33,7 @@ def outcome_of(folder: Path, workload: str, **more: Any) -> Path:
     return file
 
 
-def test_what_was_undecided_is_decided_and_the_first_verdict_is_kept(tmp_path: Path) -> None:
+def test_a_recheck_decides_an_undecided_history_and_keeps_the_first_verdict(tmp_path: Path) -> None:
     file = outcome_of(tmp_path, "membership")
     recheck(file, 60.0)
     written = json.loads(file.read_text())
@@ -47,7 +47,7 @@ def test_errors_of_the_run_stay(tmp_path: Path) -> None:
     assert recheck(file, 60.0)["verdict"] == "failed"
 
 
-def test_what_only_the_run_could_say_stays(tmp_path: Path) -> None:
+def test_a_recheck_keeps_results_that_only_the_run_can_produce(tmp_path: Path) -> None:
     late = {"checker": "watchers converge", "undecided": "late", "violation_count": 0}
     file = outcome_of(tmp_path, "membership", results=[late | {"violations": []}])
     assert recheck(file, 60.0)["verdict"] == "unknown"

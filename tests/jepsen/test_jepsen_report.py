@@ -80,7 +80,7 @@ def test_plots_are_png_files(tmp_path: Path) -> None:
         assert (tmp_path / name).read_bytes().startswith(b"\x89PNG")
 
 
-def test_figures_of_a_fault() -> None:
+def test_statistics_of_a_fault() -> None:
     def operation(index: int, asked_s: float, told_s: float, kind: str) -> list[Event]:
         times = ((index, asked_s, "invoke"), (index + 1, told_s, kind))
         return [Event(i, int(t * SECOND_NS), k, i // 2, "read") for i, t, k in times]

@@ -87,7 +87,7 @@ def test_a_wrong_feed_is_named(since: str, responses: list[Any], kind: str) -> N
     assert Feeds().follow("0", *WHOLE).follow(since, *responses).check().kinds() == {kind}
 
 
-def test_a_feed_that_resumes_behind_a_last_row_must_deliver_the_end() -> None:
+def test_a_feed_that_resumes_after_a_last_row_must_deliver_the_end() -> None:
     feeds = Feeds().follow("0", WHOLE[0], tables="a").follow("1m", *WHOLE[2:], tables="a")
     assert feeds.check().kinds() == {"missing end"}
 

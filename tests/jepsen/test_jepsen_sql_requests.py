@@ -1,4 +1,4 @@
-"""What the tester concludes from answers and errors of SQL: done, not done, or unknown."""
+"""How the tester classifies SQL responses and errors: done, not done, or unknown."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ COMMITTED = sql.TransactResponse(version=8)
 
 
 class Members:
-    """A cluster that answers what the test says, one answer after the other; also its session."""
+    """A fake cluster, client and session that returns prescribed responses in order."""
 
     def __init__(self, *answers: Any) -> None:
         self._answers = list(answers)
@@ -84,7 +84,7 @@ def transact(members: Members, key: str) -> None:
     Database("d").transact(session, client, work, key=key)
 
 
-def test_a_request_is_sent_again_only_under_a_key_and_unchanged() -> None:
+def test_only_a_request_with_an_idempotency_key_is_retried_unchanged() -> None:
     members = Members(LOST, DONE)
     execute(members, "0:k")
     assert members.asked[0] == members.asked[1]
@@ -103,7 +103,7 @@ def test_a_refused_statement_decides_nothing_while_the_first_request_may_be_unde
         execute(Members(LOST, REFUSED), "0:k")
 
 
-def test_what_certainly_did_nothing_is_told_at_once() -> None:
+def test_a_definite_failure_is_not_retried() -> None:
     with pytest.raises(Refused, match="no leader"):
         execute(Members(NO_LEADER), "0:k")
     for lost_at in range(2):
@@ -111,7 +111,7 @@ def test_what_certainly_did_nothing_is_told_at_once() -> None:
             transact(Members(*[OPEN] * lost_at, LOST), "")
 
 
-def test_a_commit_without_an_answer_is_looked_up_by_its_key() -> None:
+def test_a_commit_without_a_response_is_looked_up_by_its_key() -> None:
     transact(Members(OPEN, OPEN, LOST, COMMITTED), "0:k")
     with pytest.raises(Aborted, match="key is not known"):
         transact(Members(OPEN, OPEN, LOST, OPEN), "0:k")

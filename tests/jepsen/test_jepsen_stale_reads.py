@@ -10,7 +10,7 @@ from jepsen.history import INFO, INVOKE, OK, Event, pair
 
 
 def history(*lines: tuple[Any, ...]) -> list[Event]:
-    """Each line: (f, request, answer, extra of the answer[, outcome]); one after the other."""
+    """Build a sequential history from lines of (f, request, response, extra[, outcome])."""
     events: list[Event] = []
     for process, (f, request, answer, extra, *outcome) in enumerate(lines):
         asked = {"serializable": True} if f == "stale" else {}
@@ -62,7 +62,7 @@ def test_stale_reads_are_counted() -> None:
     assert result.stats["stale_serializable_reads"] == 1
 
 
-def test_a_set_is_what_its_revision_says() -> None:
+def test_a_set_read_must_match_its_revision() -> None:
     adds = [("add", 1, 1, {"revision": 2}), ("add", 2, 2, {"revision": 3})]
 
     def kinds(f: str, elements: list[int], revision: int) -> set[str]:

@@ -1,4 +1,4 @@
-"""Reads that may be stale by a bounded time."""
+"""The checker of bounded-staleness reads."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MS = 1_000_000
 def append_then_read(
     read_after_ms: int, seen: list[int], *, outcome: str = OK, bound_ms: int | None = 500
 ) -> list[Event]:
-    """One append that ends at once, and later a read."""
+    """Return a history of one append that completes at once, and a later read."""
     append, read = [["append", "x", 1]], [["r", "x", seen]]
     extra = {} if bound_ms is None else {"serializable": True, "max_staleness_ms": bound_ms}
     now_ns = read_after_ms * MS
@@ -23,12 +23,12 @@ def append_then_read(
     ]
 
 
-def test_a_read_lacks_nothing_that_is_older_than_its_bound() -> None:
+def test_a_read_must_contain_writes_older_than_its_bound() -> None:
     assert check_staleness(pair(append_then_read(501, [1]))).valid is True
     assert check_staleness(pair(append_then_read(499, []))).valid is True
     assert check_staleness(pair(append_then_read(501, []))).kinds() == {"too stale"}
 
 
-def test_what_was_not_acknowledged_or_not_bounded_may_be_lacking() -> None:
+def test_unacknowledged_writes_and_unbounded_reads_are_not_checked() -> None:
     assert check_staleness(pair(append_then_read(501, [], outcome=INFO))).valid is True
     assert check_staleness(pair(append_then_read(501, [], bound_ms=None))).violation_count == 0

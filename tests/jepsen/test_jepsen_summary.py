@@ -1,4 +1,4 @@
-"""The page about a matrix: what is counted, and that nothing bad is left out of it."""
+"""The summary page of a matrix counts correctly and omits no failure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ SECOND_NS = 1_000_000_000
 
 
 def history(path: Path) -> str:
-    """One fault from second 1 to 3: in it one ok, one refusal, one lost; recovery after 0.5 s."""
+    """Write a history with a fault from 1 s to 3 s and a recovery time of 0.5 s.
+
+    During the fault, one request succeeds, one is refused and one is lost.
+    """
     now_ns = [0]
     with HistoryWriter(str(path), clock_ns=lambda: now_ns[0]) as out:
 
@@ -69,7 +72,7 @@ def test_shares_and_recovery_come_from_the_histories(tmp_path: Path) -> None:
     assert "| `kill-one` | 6 / 3 | 6 / 3 | 12 |" in text
 
 
-def test_what_is_not_valid_or_was_tried_again_is_named(tmp_path: Path) -> None:
+def test_invalid_and_retried_cells_are_listed(tmp_path: Path) -> None:
     outcome(tmp_path, "kv", "pause", "unknown")
     outcome(tmp_path, "kv", "slow", "valid", earlier=[{"verdict": "failed"}])
     before = {"verdict": "unknown", "undecided": ["no time"], "violations": 0}

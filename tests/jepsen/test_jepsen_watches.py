@@ -16,7 +16,7 @@ Response = dict[str, Any]
 
 
 def world(seed: int, count: int = 200, unknown: float = 0.05) -> tuple[list[Event], SmallStore]:
-    """A history of writes, and the store behind it."""
+    """Return a history of writes, and the store that produced it."""
     rng = random.Random(seed)
     asks = whole_store(rng, count)
     events = simulate(rng, asks, weather=Weather(unknown=unknown))
@@ -24,7 +24,7 @@ def world(seed: int, count: int = 200, unknown: float = 0.05) -> tuple[list[Even
 
 
 def store_behind(seed: int, count: int, unknown: float) -> SmallStore:
-    """Run the same simulation again, with a hand on its store."""
+    """Repeat the same simulation and return its store."""
     rng = random.Random(seed)
     made: list[SmallStore] = []
     original = SmallStore.__init__
@@ -44,7 +44,7 @@ def store_behind(seed: int, count: int, unknown: float) -> SmallStore:
 def responses(
     store: SmallStore, start: int, end: int, key: str, range_end: str | None
 ) -> list[Response]:
-    """What a correct watch says from one revision to another, with progress on the way."""
+    """Return the responses of a correct watch between two revisions, with progress notices."""
     found: list[Response] = [
         {"kind": "created", "revision": store.revision, "events": [], "compact_revision": 0}
     ]
@@ -197,7 +197,7 @@ def talk_after_the_end(answers: list[Response]) -> None:
     ],
 )
 @pytest.mark.parametrize("seed", range(2))
-def test_every_broken_promise_has_its_name(
+def test_each_watch_anomaly_is_reported_by_kind(
     mutation: Callable[[list[Response]], None], kind: str, seed: int
 ) -> None:
     events, store = world(seed, 120, unknown=0.0)
@@ -206,7 +206,7 @@ def test_every_broken_promise_has_its_name(
     assert kind in kinds(watch(events, answers, 2))
 
 
-def test_an_event_that_no_watcher_saw_is_missed_all_the_same() -> None:
+def test_an_event_that_no_watcher_saw_is_reported_missing() -> None:
     events, store = world(1, 120, unknown=0.0)
     answers = responses(store, 2, store.revision, "k", "l")
     drop(answers)
@@ -214,7 +214,7 @@ def test_an_event_that_no_watcher_saw_is_missed_all_the_same() -> None:
     assert kinds(events) == {"not complete"}
 
 
-def test_a_watch_that_was_waited_for_must_have_come_so_far() -> None:
+def test_a_watch_must_reach_the_revision_that_the_client_waited_for() -> None:
     events, store = world(2, 120, unknown=0.0)
     answers = responses(store, 2, store.revision - 20, "k", "l")
     assert kinds(watch(events, answers, 2)) == set()
@@ -231,7 +231,7 @@ def test_a_compaction_excuses_a_missing_previous_pair() -> None:
     assert kinds(watch(renumber([*events, *compaction]), answers, 2)) == set()
 
 
-def test_watchers_are_held_to_each_other_even_if_the_writes_are_wrong() -> None:
+def test_watchers_are_compared_with_each_other_if_the_replay_fails() -> None:
     events, store = world(1, 120, unknown=0.0)
     place = next(i for i, e in enumerate(events) if e.type == OK and e.f == "put")
     events[place] = replace(events[place], extra={"revision": store.revision + 50})
@@ -241,9 +241,9 @@ def test_watchers_are_held_to_each_other_even_if_the_writes_are_wrong() -> None:
     assert "not complete" in kinds(watch(watch(events, answers, 2), short, 2))
 
 
-def test_a_deletion_of_unknown_outcome_is_the_one_whose_events_came() -> None:
-    # Either deletion could have made either revision, but for what watchers saw. Found in `watch`
-    # under `partition-leader`, where the later one was taken for the earlier revision.
+def test_watch_events_identify_a_deletion_of_unknown_outcome() -> None:
+    # Only the watch events show which deletion created which revision. In a run of `watch` under
+    # `partition-leader`, the checker once took the later deletion for the earlier revision.
     log = Log()
 
     def put(key: str, value: str, revision: int) -> None:
@@ -269,10 +269,10 @@ def test_a_deletion_of_unknown_outcome_is_the_one_whose_events_came() -> None:
 
 
 @pytest.mark.parametrize("watched", [("w", "x"), ("w0", "w2")])
-def test_what_a_watcher_did_not_see_tells_which_unknown_write_happened(
+def test_missing_watch_events_identify_a_write_of_unknown_outcome(
     watched: tuple[str, str],
 ) -> None:
-    """One of two deletions happened, that of a single key: the other one's was not seen to go."""
+    """Of two possible deletions, the single-key one happened: no other key had an event."""
     log = Log()
 
     def put(key: str, value: str, revision: int) -> dict[str, Any]:

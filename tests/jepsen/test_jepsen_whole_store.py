@@ -26,7 +26,7 @@ def kv(key: str, value: str, mod: int, *, create: int | None = None, version: in
 
 
 class Log:
-    """Writes a history by hand."""
+    """Builds a history one operation at a time."""
 
     def __init__(self) -> None:
         self.events: list[Event] = []
@@ -68,9 +68,10 @@ def local_get(log: Log, process: int, key: str, rev: int) -> None:
     log.add(OK, process, op, {"succeeded": True, "responses": [response]}, rev)
 
 
-def test_a_revision_shown_by_a_local_read_was_asked_for_before_it() -> None:
-    # Revision 3 was never read: two requests could have made it, but only one in time. Found in
-    # `kv` under `kill-majority`, where the later one was taken and the read called impossible.
+def test_a_revision_in_a_local_read_was_requested_before_the_read_ended() -> None:
+    # Revision 3 was never read. Two requests could have written it, but only one was early enough.
+    # In a run of `kv` under `kill-majority`, the checker once chose the later one and rejected the
+    # read.
     log = Log()
     log.put(0, "a", "1", 2)
     unseen_write(log, 1, "early", INVOKE)
@@ -92,7 +93,7 @@ def test_a_local_read_of_a_revision_that_only_later_requests_could_make_is_found
     assert log.kinds() == {"a revision nobody wrote"}
 
 
-def test_reads_answer_what_the_revision_holds() -> None:
+def test_reads_must_match_their_revision() -> None:
     log = Log()
     log.put(0, "a", "1", 2)
     log.get(1, "a", kv("a", "1", 2), 2)
@@ -177,7 +178,7 @@ def older_value(rng: random.Random, events: list[Event]) -> list[Event]:
 
 
 def stale_revision(rng: random.Random, events: list[Event]) -> list[Event]:
-    """A whole answer of the past, given much later."""
+    """Replay an old response much later."""
     places = answered(events, "range")
     old = rng.choice(places[: len(places) // 3])
     wanted = next(e for e in reversed(events[:old]) if e.process == events[old].process)
