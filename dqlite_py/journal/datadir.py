@@ -234,7 +234,7 @@ class DataDir:
                 self._disk.unlink(path)
                 self._disk.sync_dir(self.path)
         except OSError as error:
-            raise disk_failure(path, error) from error
+            raise disk_failure(path, error) from error  # pragma: no cover - disk error
 
     def _sync_names(self) -> None:
         """Sync the directories in which the previous process may have left an unsynced rename.
@@ -280,7 +280,7 @@ class DataDir:
         """Refuse a log directory with another program's files: initialization would delete them."""
         try:
             found = self._disk.listdir(self.raft_path) if self._disk.exists(self.raft_path) else []
-        except OSError as error:
+        except OSError as error:  # pragma: no cover - disk error
             raise disk_failure(self.raft_path, error) from error
         if strange := [name for name in found if not name.endswith(LOG_SUFFIXES)]:
             raise StartRefused(

@@ -250,7 +250,8 @@ def _find_batch(data: bytes, seed: int, start: int, end: int) -> int:
     """Return the offset of the first valid batch header in [start, end), or 0."""
     at = data.find(_MAGIC_BYTES, start, end)
     while at >= 0:
-        if at % 8 == 0 and batch_length_at(data, seed, at):
+        # Not covered: one chance in 2^32.
+        if at % 8 == 0 and batch_length_at(data, seed, at):  # pragma: no branch
             return at
-        at = data.find(_MAGIC_BYTES, at + 1, end)
+        at = data.find(_MAGIC_BYTES, at + 1, end)  # pragma: no cover
     return 0

@@ -83,7 +83,7 @@ class SumsFile:
             return self._disk.read(path)
         except FileNotFoundError:
             return None
-        except OSError as error:
+        except OSError as error:  # pragma: no cover - disk error
             raise disk_failure(path, error) from error
 
     def _mend(self, whole: bytes, synced_end: int, *found: bytes) -> None:

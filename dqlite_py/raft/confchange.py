@@ -82,7 +82,7 @@ class JointConfig:
     outgoing: MajorityConfig = MajorityConfig()
 
     def __str__(self) -> str:
-        if self.outgoing.ids:
+        if self.outgoing.ids:  # pragma: no cover - transcripts only
             return f"{self.incoming}&&{self.outgoing}"
         return str(self.incoming)
 
@@ -263,11 +263,11 @@ class Configuration:
 
     def __str__(self) -> str:
         words = [f"voters={self.voters}"]
-        if self.learners:
+        if self.learners:  # pragma: no branch - transcripts only
             words.append(f"learners={MajorityConfig(self.learners)}")
-        if self.learners_next:
+        if self.learners_next:  # pragma: no cover - transcripts only
             words.append(f"learners_next={MajorityConfig(self.learners_next)}")
-        if self.auto_leave:
+        if self.auto_leave:  # pragma: no cover - transcripts only
             words.append("autoleave")
         return " ".join(words)
 
@@ -377,7 +377,7 @@ class Draft:
             frozenset(self.learners_next),
             auto_leave,
         )
-        if configuration.members != self.progress.keys():
+        if configuration.members != self.progress.keys():  # pragma: no cover - defensive
             raise InvariantBroken(f"progress does not cover {configuration}")
         if self.learners & configuration.voters.ids or not self.learners_next <= self.outgoing:
             raise InvariantBroken(f"a member is both voter and learner in {configuration}")

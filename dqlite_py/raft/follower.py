@@ -91,7 +91,7 @@ def _handle_heartbeat(raft: RaftState, message: Message) -> None:
 def _handle_snapshot(raft: RaftState, message: Message) -> None:
     """Accept a snapshot that is ahead of the log, and acknowledge it once it is installed."""
     snapshot = message.snapshot
-    if snapshot is None:
+    if snapshot is None:  # pragma: no cover - defensive
         return
     restored = _restore(raft, snapshot)
     log = raft.log
@@ -114,7 +114,7 @@ def _restore(raft: RaftState, snapshot: Snapshot) -> bool:
     if snapshot.index <= log.committed:
         _require_same_past(raft, snapshot.index, snapshot.term)
         return False
-    if raft.role is not Role.FOLLOWER:
+    if raft.role is not Role.FOLLOWER:  # pragma: no cover - defensive
         raft.note("refused a snapshot", reason="this member is not a follower")
         raft.become_follower(raft.term + 1, 0)
         return False

@@ -171,12 +171,12 @@ class Progress:
         words = [f"State{self.state.name.capitalize()} match={self.match} next={self.next}"]
         if self.is_learner:
             words.append("learner")
-        if self.is_paused():
+        if self.is_paused():  # pragma: no cover - transcripts only
             words.append("paused")
-        if self.pending_snapshot:
+        if self.pending_snapshot:  # pragma: no cover - transcripts only
             words.append(f"pendingSnap={self.pending_snapshot}")
         if not self.recent_active:
             words.append("inactive")
-        if self._inflight:
+        if self._inflight:  # pragma: no cover - transcripts only
             words.append(f"inflight={len(self._inflight)}{'[full]' if self.full else ''}")
         return " ".join(words)

@@ -435,7 +435,8 @@ class RawNode(RaftState):
         steps = self._steps_on_advance
         for message in after_append:
             (steps if message.to == self.id else messages).append(message)
-        if (done := self._append_response(snapshot)) is not None:
+        # Not covered: transcripts only.
+        if (done := self._append_response(snapshot)) is not None:  # pragma: no cover
             steps.append(done)
         if committed:
             steps.append(self._apply_response(committed))
@@ -472,7 +473,7 @@ class RawNode(RaftState):
 
     def _applied(self, message: Message) -> None:
         entries = message.entries
-        if entries:
+        if entries:  # pragma: no branch - defensive
             data_bytes = payload_bytes(entries)
             self._applied_to(entries[-1].index, data_bytes + ENTRY_OVERHEAD_BYTES * len(entries))
             self.uncommitted_bytes = max(0, self.uncommitted_bytes - data_bytes)

@@ -181,7 +181,7 @@ class RaftState:
         member's in the same term, and would override them in a later term. The new term is then at
         least ``term_floor``, which is above all past terms.
         """
-        if self.role is Role.LEADER:
+        if self.role is Role.LEADER:  # pragma: no cover - defensive
             raise InvariantBroken("a leader cannot become candidate")
         doubtful = self.has_doubtful_votes and self.peer_ids
         self._reset(max(self.term + 1, self.term_floor if doubtful else 0))
@@ -190,7 +190,7 @@ class RaftState:
 
     def become_pre_candidate(self) -> None:
         """Become a pre-candidate, to test whether an election could be won. Term and vote stay."""
-        if self.role is Role.LEADER:
+        if self.role is Role.LEADER:  # pragma: no cover - defensive
             raise InvariantBroken("a leader cannot become pre-candidate")
         self.votes = {}
         self.has_doubtful_votes = self.may_have_forgotten
@@ -203,7 +203,7 @@ class RaftState:
         Membership changes are refused until all earlier entries are applied, because one of them
         may be a membership change.
         """
-        if self.role is Role.FOLLOWER:
+        if self.role is Role.FOLLOWER:  # pragma: no cover - defensive
             raise InvariantBroken("a follower cannot become leader")
         self._reset(self.term)
         self.leader_id = self.id

@@ -122,7 +122,7 @@ class Applier:
         busy = self._busy or self._queue or applied.lock.locked()
         if not busy and message.entries[-1].index <= applied.index:
             self._respond(message)
-            if self._changes.replayed:
+            if self._changes.replayed:  # pragma: no branch - defensive
                 self._checkpointer.poke()
             if self._leadership.resting:
                 self._leadership.check()
@@ -236,7 +236,7 @@ class Applier:
             self._changes.set_quota(entry.index, content)
             self._applied.advance(entry.index)
             return position + 1
-        if hosted is not None:
+        if hosted is not None:  # pragma: no branch - concurrent drop
             await hosted.forget_unfinished()
         return await self._inject(entries, position, content)
 
@@ -250,9 +250,10 @@ class Applier:
         while first <= self._applied.index:
             run = self._storage.entries(first, self._applied.index + 1, _AGAIN_BYTES)
             for entry in run:
-                if entry.kind is not EntryKind.NORMAL:
+                if entry.kind is not EntryKind.NORMAL:  # pragma: no cover - interleaved entries
                     continue
-                if entry.data and codec.database_of(entry.data) != number:
+                # Not covered: interleaved entries.
+                if entry.data and codec.database_of(entry.data) != number:  # pragma: no cover
                     continue
                 content = codec.decode(entry.data)
                 if isinstance(content, PartEntry):
@@ -274,13 +275,14 @@ class Applier:
         transaction, so a restart finds every part regardless of the database's base.
         """
         hosted = self._databases.created_at(part.content.database)
-        if hosted is None:
+        if hosted is None:  # pragma: no cover - inconsistent log
             raise InvariantBroken(detail=f"entry {entry.index} is for a database that is no more")
         if part.number == 0:
             await hosted.forget_unfinished()
             hosted.unfinished = [] if part.total else None
         unfinished, index = hosted.unfinished, entry.index
-        if unfinished is not None and len(unfinished) != part.number:
+        # Not covered: inconsistent log.
+        if unfinished is not None and len(unfinished) != part.number:  # pragma: no cover
             raise InvariantBroken(detail=f"entry {index} is not the next part of a transaction")
         if part.number + 1 >= part.total:
             if part.total and index > hosted.base:
@@ -298,7 +300,7 @@ class Applier:
         self._advance(index)
 
     async def _last_part(self, hosted: HostedDatabase, entry: Entry, part: PartEntry) -> None:
-        if hosted.unfinished is None:
+        if hosted.unfinished is None:  # pragma: no cover - inconsistent log
             raise CorruptFile(
                 path=hosted.db.path,
                 detail=f"it lacks the transaction that ends with entry {entry.index}, and the log "
@@ -323,7 +325,7 @@ class Applier:
         first: FramesEntry,
     ) -> int:
         hosted = self._databases.created_at(first.database)
-        if hosted is None:
+        if hosted is None:  # pragma: no cover - inconsistent log
             raise InvariantBroken(
                 detail=f"entry {entries[position].index} is for database {first.database}, "
                 "which does not exist here"

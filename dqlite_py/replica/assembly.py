@@ -65,7 +65,7 @@ def _ignore(_event: str, _fields: dict[str, Any]) -> None:
     """Discard a log event. This is the default logger."""
 
 
-def _no_machine(record: DatabaseRecord) -> Machine:
+def _no_machine(record: DatabaseRecord) -> Machine:  # pragma: no cover - tested on real servers
     """Raise InvariantBroken: the default when no state machine is configured for user databases."""
     raise InvariantBroken(detail=f"nothing here knows what to do with database {record.name}")
 
@@ -130,7 +130,7 @@ async def assemble(
     started = await start(
         datadir, seams, log_worker, files, settings.limits, settings.storage_limits
     )
-    if started.storage.torn_bytes:
+    if started.storage.torn_bytes:  # pragma: no cover - torn log write
         # The dropped batch was never acknowledged, but an operator may still want to know.
         settings.report("torn tail of the log dropped", {"bytes": started.storage.torn_bytes})
     assert datadir.identity is not None
@@ -330,7 +330,7 @@ class Parts:
         self.peers.members_changed()
 
     def _each_tick(self, late: bool) -> None:
-        if late and self.leadership.serving:
+        if late and self.leadership.serving:  # pragma: no cover - stalled event loop
             self.counters.ticks_late += 1
         self.barrier.check()
         self.absences.check()

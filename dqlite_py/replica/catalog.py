@@ -146,7 +146,7 @@ def unpack_member(data: list[object]) -> Member:
                 let_in=learner == _LET_IN,
                 is_witness=bool(witness),
             )
-        case _:
+        case _:  # pragma: no cover - defensive
             raise ValueError("this is no member's record")
 
 

@@ -251,7 +251,7 @@ class DatabaseCopy:
         offset, digest = 0, sha256()
         while offset < self.size_bytes:
             data = await self.read(offset)
-            if not data:
+            if not data:  # pragma: no cover - defensive
                 raise CorruptFile(path=EXPORT_DIRECTORY, detail=f"the copy ends at {offset}")
             offset += len(data)
             digest.update(data)

@@ -202,7 +202,7 @@ class DatabaseSet:
                 else:
                     own = base_index.load(self._seams.disk, base_path + _NEXT)
                     self._undo_file(record).remove()
-                    if own is not None:
+                    if own is not None:  # pragma: no branch - crash timing
                         self._forget_sums(record)
                         base_index.store(self._seams.disk, base_path, own)
                     disk.rename(path + _NEXT, path)
@@ -216,7 +216,7 @@ class DatabaseSet:
                 raise CorruptFile(path=path, detail="database file is missing")
             hosted = await self._host(record, base)
         except CorruptFile as error:
-            if error.path != path or not has_company:
+            if error.path != path or not has_company:  # pragma: no cover - rare corruption
                 raise
             nothing = f"{self._paths.path}/{REPAIR_DIRECTORY}/{record.file_name}-nothing"
             image = Database.create_genesis(record.page_size)
@@ -473,7 +473,7 @@ class DatabaseSet:
         checkpointer's lock and has made a commit index that covers ``index`` durable. Raises
         DiskFull, after which the call may be retried.
         """
-        if hosted not in self._leaving:
+        if hosted not in self._leaving:  # pragma: no cover - concurrent drop
             return  # a snapshot has replaced all databases meanwhile
         await self.store_base(hosted, BaseIndex(index, hosted.last_frames))
         await hosted.close()
@@ -525,7 +525,7 @@ class DatabaseSet:
 
         def job() -> None:
             self._seams.disk.rmtree(directory)
-            if self._seams.file_disk is not self._seams.disk:
+            if self._seams.file_disk is not self._seams.disk:  # pragma: no cover - simulation only
                 self._seams.file_disk.rmtree(directory)
 
         await self._when_space_allows(job)

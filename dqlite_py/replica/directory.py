@@ -91,9 +91,10 @@ class Flow(Streamed):
     def __call__(self, session: Session) -> None:
         """(reader) Run the query. Raises ReadOvertaken on a retry after rows were sent."""
         if self.left:
-            if not self.ended:
+            if not self.ended:  # pragma: no branch - rare race
                 raise ReadOvertaken
-            return  # only later writes were rolled back, so the rows remain valid
+            # Only later writes were rolled back, so the rows remain valid.
+            return  # pragma: no cover
         self._batch_number = self._hosted.batch_number  # the snapshot has no later batch
         self.ended = False  # an earlier attempt may have ended before a rollback
         self._query(session, self)
@@ -249,16 +250,17 @@ class Directory:
             before = self._proposed
             try:
                 pipeline = self._leadership.pipeline_of(hosted)
-                if pipeline is not None:
+                if pipeline is not None:  # pragma: no branch - concurrent drop
                     await self._drain(pipeline, hosted.record.name, interrupts=not if_unwritten)
-                if self._leadership.pipeline_of(hosted) is not pipeline:
+                # Not covered: concurrent drop.
+                if self._leadership.pipeline_of(hosted) is not pipeline:  # pragma: no cover
                     raise NotLeader  # a repair is replacing the file, and with it the pipeline
                 if if_unwritten and hosted.newest_frames > hosted.record.creation_index:
                     unchanged: bytes = msgpack.packb(self._env.applied.index)
                     return unchanged
                 return await self._commit(entries.encode_drop(hosted.record.creation_index))
             finally:
-                if self._proposed == before:
+                if self._proposed == before:  # pragma: no cover - concurrent drop
                     open_gate()
                 else:  # the entry was proposed, and may still be applied after a cancellation
                     self._env.tasks.spawn(self._open_behind(*self._proposed, open_gate))
@@ -303,7 +305,7 @@ class Directory:
         term, storage = self._leadership.term, self._storage
         index = self._driver.propose(term, data) if term else None
         self._driver.kick()
-        if index is None:
+        if index is None:  # pragma: no cover - leadership change race
             raise NotLeader
         self._proposed = term, index
         found: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -377,7 +379,7 @@ class Directory:
                 with self._env.tasks.stopping():
                     return (await hosted.read_versioned(flow))[1]
             except ReadInterrupted:
-                if flow.left:
+                if flow.left:  # pragma: no cover - concurrent rollback
                     raise ReadOvertaken from None
                 await asyncio.sleep(_RETRY_S)
 

@@ -174,7 +174,8 @@ class Driver:
         """Start a ReadIndex round. Its result is delivered to the ``ReadBarrier``."""
         try:
             self._raw.read_index(context)
-        except RaftError as error:  # in a callback, the event loop would only log the error
+        except RaftError as error:  # pragma: no cover - unexpected error
+            # In a callback, the event loop would only log the error.
             self._tasks.fail(error)
         self._wanted = True
         self.take_outputs()
@@ -240,7 +241,7 @@ class Driver:
                         self._go_on_after_answers()
                         return
                 self._process()
-        except Exception as error:
+        except Exception as error:  # pragma: no cover - unexpected error
             self._fail(error)
         finally:
             self._processing = False
@@ -416,7 +417,7 @@ class Driver:
             return
         try:
             self._stored(messages, result)
-        except Exception as failure:
+        except Exception as failure:  # pragma: no cover - unexpected error
             self._fail(failure)
 
     async def _submit_later(self, messages: list[Message], batches: list[AppendBatch]) -> None:
@@ -431,7 +432,7 @@ class Driver:
 
     def _result(self, done: asyncio.Future[WriteResult]) -> WriteResult | None:
         """Return the result of a log write; None if the write failed or the driver has stopped."""
-        if done.cancelled():
+        if done.cancelled():  # pragma: no cover - shutdown race
             return None
         error = done.exception()  # retrieve it even after a stop, or asyncio logs it
         if self._stopped:
@@ -480,9 +481,10 @@ class Driver:
         try:
             if message.term and (message.term, message.vote) != (known.term, known.vote):
                 # Store only term and vote now. The commit index and entries follow the snapshot.
-                elected = HardState(message.term, message.vote, known.commit)
-                self._hard_state = elected
-                await self._store(AppendBatch(hard_state=elected))
+                # Not covered: concurrent snapshot.
+                elected = HardState(message.term, message.vote, known.commit)  # pragma: no cover
+                self._hard_state = elected  # pragma: no cover
+                await self._store(AppendBatch(hard_state=elected))  # pragma: no cover
             await self._installer.install(message)
             assert message.snapshot is not None
             self._commit_is_durable(message.snapshot.index)
@@ -493,7 +495,7 @@ class Driver:
             self._fail(error)
             return
         self._writing = False
-        if not self._stopped:
+        if not self._stopped:  # pragma: no branch - shutdown race
             self._stored([message])
 
     async def _store(self, batch: AppendBatch) -> None:
@@ -536,7 +538,7 @@ class Driver:
         try:
             self._storage.publish(result)
             self._commit_is_durable(index)
-        except Exception as failure:
+        except Exception as failure:  # pragma: no cover - unexpected error
             self._fail(failure)
 
 

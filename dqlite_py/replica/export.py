@@ -122,7 +122,7 @@ class Exporter:
                 return await make()
             except CorruptFile as error:
                 hosted = self._databases.with_file(error.path)
-                if hosted is None:
+                if hosted is None:  # pragma: no cover - rare corruption
                     raise
                 try:
                     await hosted.replaced(error, REPLACED_S)
@@ -150,7 +150,7 @@ class Exporter:
         worker = self._env.files
         try:
             async with checkpointed(find) as (hosted, index):
-                if find() is not hosted:
+                if find() is not hosted:  # pragma: no cover - concurrent drop
                     raise DatabaseNotFound  # dropped meanwhile, so its file was not checkpointed
                 last_frames = hosted.base_frames
                 worker = hosted.checkpointer
@@ -212,7 +212,7 @@ class Exporter:
         files, digests = [], {}
         try:
             async with self._checkpointer.still():
-                if self._databases.primary is None:
+                if self._databases.primary is None:  # pragma: no cover - no database yet
                     raise NoLeader
                 index = await self._checkpointer.completed_at()
                 term, catalog = self._storage.term(index), self._env.history.at(index).catalog
@@ -287,4 +287,5 @@ class Exporter:
                 self._env.disk.unlink(path)
         except OSError as error:
             if error.errno not in NO_ROOM:  # otherwise the next start deletes it
-                raise DiskFailed(path=path, detail=str(error)) from error
+                # Not covered: disk error.
+                raise DiskFailed(path=path, detail=str(error)) from error  # pragma: no cover

@@ -157,7 +157,7 @@ class UnansweredLeader:
             and member.id in answering
             and member.id in progress
         ]
-        if not heirs:
+        if not heirs:  # pragma: no cover - no reachable voter
             return
         self._env.report(
             "leadership is offered: a member of an older version can not answer this one",

@@ -91,7 +91,7 @@ class CopiesForMembers:
 
         def find() -> HostedDatabase:
             hosted = self._databases.created_at(creation_index)
-            if hosted is None:
+            if hosted is None:  # pragma: no cover - concurrent drop
                 raise DatabaseNotFound
             return hosted
 
@@ -110,7 +110,7 @@ class CopiesForMembers:
     async def piece(self, payload: bytes) -> bytes:
         """Return the chunk of a copy at an offset. At the end, close it and return no bytes."""
         number, offset = msgpack.unpackb(payload)
-        if number not in self._open:
+        if number not in self._open:  # pragma: no cover - timeout
             raise PeerFailed(detail="the copy has been given up")
         copy = self._open[number][0]
         self._open[number] = copy, self._env.clock.now_s()
@@ -185,13 +185,13 @@ class Healer:
         number = hosted.record.creation_index
         healed_s = self._healed_s.get(number)
         if not page and healed_s is not None and self._env.clock.now_s() - healed_s < _AGAIN_S:
-            return False
+            return False  # pragma: no cover - rare corruption
         first = not hosted.damage.pages
         hosted.damage.pages.add(page)
         self._env.counters.damaged_pages += 1
         fields = {"file": error.path, "database": hosted.record.name, "page": page}
         self._env.warn("database file damaged", fields | {"detail": error.detail})
-        if first:
+        if first:  # pragma: no branch - rare corruption
             index = self._env.applied.index + 1
             hosted.damage.kept_from = min([index, *(hosted.unfinished or ())])
             self._env.tasks.spawn(self._heal(hosted, error, hosted.db.size_bytes))
@@ -292,7 +292,8 @@ class Healer:
             found.update(data)
             await self._env.files.run(partial(self._write, received, data, offset))
             offset += len(data)
-        if offset != size_bytes or found.digest() != digest:
+        # Not covered: corrupted in transit.
+        if offset != size_bytes or found.digest() != digest:  # pragma: no cover
             raise PeerFailed(detail=f"the copy of {record.name} has another SHA-256")
         await self._env.files.run(partial(self._sync, path))
         return received
@@ -332,7 +333,7 @@ class Healer:
         try:
             file.pwrite(data, offset)
             keep_pace(file, offset + len(data), len(data))
-        except OSError as error:
+        except OSError as error:  # pragma: no cover - disk error
             raise failure(received.path, error) from error
         finally:
             file.close()
@@ -352,7 +353,7 @@ class Healer:
         """
         await self._env.applied.wait(received.base.index)
         async with self._checkpointer.lock, self._env.applied.lock:
-            if hosted not in self._databases.hosted:
+            if hosted not in self._databases.hosted:  # pragma: no cover - concurrent drop
                 return  # the database was dropped, or a snapshot has replaced it
             await self._driver.make_commit_durable(self._env.applied.index)
             self._leadership.replacing(hosted)

@@ -135,7 +135,7 @@ class Leadership:
     def close_gate(self, hosted: HostedDatabase) -> Callable[[], None]:
         """Stop admitting batches for ``hosted``, and return the function that admits them again."""
         pipeline = self.pipeline_of(hosted)
-        if pipeline is None:
+        if pipeline is None:  # pragma: no cover - concurrent drop
             return _nothing
         pipeline.close_gate()
         return pipeline.open_gate
@@ -249,7 +249,7 @@ class Leadership:
             is_there = self._databases.named(PRIMARY) is not None  # even if it awaits repair
             if self.pipeline is None and not is_there and self._creating != self.term:
                 self._creating = self.term  # set first, because proposing may re-enter this method
-                if not self._create_primary():
+                if not self._create_primary():  # pragma: no cover - leadership change race
                     self._creating = 0
 
     def _start_term(self) -> None:

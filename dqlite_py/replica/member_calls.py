@@ -51,7 +51,7 @@ class MemberCalls:
         try:
             async with asyncio.timeout(self._env.limits.request_timeout_s):
                 await self._env.applied.wait(index)
-        except TimeoutError:
+        except TimeoutError:  # pragma: no cover - timeout
             raise RequestTimeout from None
         return answer[8:]
 

@@ -215,7 +215,7 @@ class Membership:
             and there(m.id)
             and m.id in self._raw.progress
         ]
-        if not heirs:
+        if not heirs:  # pragma: no cover - no reachable voter
             raise UnhealthyCluster
         self._raw.transfer_leader(max(heirs, key=lambda heir: self._raw.progress[heir].match))
         self._driver.kick()
@@ -273,7 +273,7 @@ class Membership:
     def leadership_stopped(self) -> None:
         """Fail the pending membership changes with LeaderChanged, as their outcome is unknown."""
         for done in self._waiting.values():
-            if not done.done():
+            if not done.done():  # pragma: no branch - leadership change race
                 done.set_exception(LeaderChanged())
 
     # --- leadership transfer ----------------------------------------------------------------------
@@ -287,7 +287,7 @@ class Membership:
         server, or RequestTimeout.
         """
         raw, limits, clock = self._raw, self._env.limits, self._env.clock
-        if raw.role is not Role.LEADER:
+        if raw.role is not Role.LEADER:  # pragma: no cover - leadership change race
             raise NotLeader
         members = self._catalog().members
         voters = [m.id for m in members if not (m.is_learner or m.is_witness)]

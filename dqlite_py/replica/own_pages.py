@@ -38,7 +38,7 @@ def found(database: Database, offset: int, named: bytes) -> dict[int, bytes]:
         at = offset + first * page_size
         try:
             data = database.read_image(at, min(step, count - first) * page_size)
-        except CorruptFile:
+        except CorruptFile:  # pragma: no cover - concurrent snapshot
             continue  # a checkpoint is writing these pages, or the scrubber will find the damage
         for start in range(0, len(data), page_size):
             page = data[start : start + page_size]

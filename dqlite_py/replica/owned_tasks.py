@@ -13,7 +13,7 @@ from dqlite_py.seams import Worker
 
 
 def _never(_error: CorruptFile) -> bool:
-    return False
+    return False  # pragma: no cover - defensive
 
 
 class OwnedTasks:
@@ -98,7 +98,8 @@ class FileWorker:
 
     def run_short(self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Run or queue ``job``; see ``Worker.run_short``."""
-        return self._worker.run_short(self._guarded(job))
+        # Not covered: unused protocol method.
+        return self._worker.run_short(self._guarded(job))  # pragma: no cover
 
     def _guarded(self, job: Callable[[], T]) -> Callable[[], T]:
         directory = self._directory

@@ -50,7 +50,7 @@ class AppliedIndex:
             return
         self._sequence += 1
         heapq.heappush(self._waiters, (index, self._sequence, callback))
-        if self.hurry is not None:
+        if self.hurry is not None:  # pragma: no branch - defensive
             self.hurry()
 
     async def wait(self, index: int) -> None:

@@ -269,7 +269,7 @@ class ReadTurns:
         refused = asker.waiting.pop()
         refused.user.waiting -= 1
         self.waiting -= 1
-        if not refused.done.done():
+        if not refused.done.done():  # pragma: no branch - cancellation race
             refused.done.set_exception(error)
 
     def _give_up(self, read: _Read[Any]) -> None:
@@ -319,7 +319,7 @@ class ReadTurns:
             running = worker.run(read.run)
         except Exception as error:  # the worker is closed
             free_thread()
-            if not read.done.done():
+            if not read.done.done():  # pragma: no branch - shutdown race
                 read.done.set_exception(error)
         else:
             running.add_done_callback(ended)
@@ -331,7 +331,7 @@ def _queue_length(asker: _Asker) -> int:
 
 def _pass_on(result: asyncio.Future[Any], done: asyncio.Future[Any]) -> None:
     """Copy a worker's result or exception to the caller's future, unless that is already done."""
-    if result.cancelled():
+    if result.cancelled():  # pragma: no cover - shutdown race
         done.cancel()
         return
     error = result.exception()

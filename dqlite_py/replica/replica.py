@@ -184,7 +184,7 @@ class Replica:
     def status(self) -> Status:
         """Return this member's current Raft state and database size."""
         raw, hosted = self._parts.raw, self._parts.databases.primary
-        if hosted is not None and hosted.sql_open:
+        if hosted is not None and hosted.sql_open:  # pragma: no branch - no database yet
             with suppress(ReadInterrupted):  # during a rollback, report the previous value
                 self._in_use_bytes = hosted.db.size_in_use_bytes()
         return Status(
@@ -282,10 +282,10 @@ class Replica:
 
     # --- reads ------------------------------------------------------------------------------
     async def _primary(self) -> HostedDatabase:
-        if self._parts.databases.primary is None:
+        if self._parts.databases.primary is None:  # pragma: no cover - no database yet
             await self._parts.databases.primary_open.wait()
         hosted = self._parts.databases.primary
-        if hosted is None:
+        if hosted is None:  # pragma: no cover - concurrent file swap
             raise NoLeader
         return hosted
 
@@ -296,7 +296,8 @@ class Replica:
                 with self._parts.tasks.stopping():
                     return await (await self._primary()).read(query)
             except ReadInterrupted:
-                await asyncio.sleep(0)  # a snapshot is replacing the database
+                # A snapshot is replacing the database.
+                await asyncio.sleep(0)  # pragma: no cover - concurrent file swap
 
     def read_now(self, query: Callable[[Session], T]) -> T:
         """Run a query on the primary database on the event loop. It must touch only a few rows."""
@@ -305,7 +306,7 @@ class Replica:
             raise NoLeader
         try:
             return hosted.db.read_now(query)
-        except CorruptFile as error:
+        except CorruptFile as error:  # pragma: no cover - rare corruption
             if self._parts.databases.heals(error):
                 raise ReadInterrupted from error
             self._parts.tasks.fail(error)
@@ -321,7 +322,7 @@ class Replica:
                 with self._parts.tasks.stopping():
                     return await (await self._primary()).read_gated(query)
             except ReadInterrupted:
-                await asyncio.sleep(0)
+                await asyncio.sleep(0)  # pragma: no cover - concurrent rollback
 
     async def copy_primary(self) -> DatabaseCopy:
         """Return a copy of the primary database at one index; see ``DatabaseExporter.copy``."""

@@ -104,7 +104,7 @@ class Router:
         deadline_s = self._clock.now_s() + self._timeout_s
         pipeline, stays = self._leadership.pipeline, command.leader_bound
         if pipeline is None or not pipeline.term:
-            if stays:
+            if stays:  # pragma: no cover - leadership change race
                 raise NotLeader
             return self._write(command, deadline_s)
         size_bytes, is_step = command.size_bytes, command.is_step
@@ -216,9 +216,9 @@ class Router:
         reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
         def answered(done: Answer[Any]) -> None:
-            if reply.done():
+            if reply.done():  # pragma: no cover - rare race
                 return
-            if done.cancelled():
+            if done.cancelled():  # pragma: no cover - defensive
                 reply.cancel()
                 return
             error = done.exception()

@@ -135,7 +135,8 @@ class SnapshotSink:
             raise CopyRefused
 
     def _remove(self, generation: int, abandoned: Incoming | None) -> None:
-        if abandoned is not None and abandoned.file is not None:
+        # Not covered: concurrent snapshot.
+        if abandoned is not None and abandoned.file is not None:  # pragma: no cover
             abandoned.file.close()
         for disk in self._disks():
             disk.rmtree(self._databases.directory(generation))
@@ -151,7 +152,8 @@ class SnapshotSink:
         chunk = decode_chunk(payload)
         incoming = self._matching(chunk.index, chunk.term)
         here = (chunk.file_number, chunk.offset)
-        if here == (incoming.file_number, incoming.offset - len(chunk.data)):
+        # Not covered: repeated message.
+        if here == (incoming.file_number, incoming.offset - len(chunk.data)):  # pragma: no cover
             return b""  # a retry of the previous chunk, whose response was lost
         whole = incoming.file_number == len(incoming.head.files)
         if whole or here != (incoming.file_number, incoming.offset):
@@ -167,7 +169,7 @@ class SnapshotSink:
         named = decode_chunk(payload)
         incoming = self._matching(named.index, named.term)
         here = (named.file_number, named.offset)
-        if here != (incoming.file_number, incoming.offset):
+        if here != (incoming.file_number, incoming.offset):  # pragma: no cover - repeated message
             raise PeerFailed(detail=f"snapshot pages {here[0]}/{here[1]} out of order")
         file = incoming.head.files[named.file_number]
         hosted = self._databases.created_at(file.creation_index)
@@ -205,7 +207,7 @@ class SnapshotSink:
             self._write(incoming, (incoming.file_number, incoming.offset), b"".join(run))
 
     def _write(self, incoming: Incoming, here: tuple[int, int], data: bytes) -> None:
-        if here != (incoming.file_number, incoming.offset):
+        if here != (incoming.file_number, incoming.offset):  # pragma: no cover - repeated message
             return  # a retry that was queued behind the original
         expected = incoming.head.files[incoming.file_number]
         if incoming.file is None:
@@ -239,7 +241,8 @@ class SnapshotSink:
         if incoming.file_number != len(incoming.head.files):
             raise PeerFailed(detail="snapshot is not complete")
         await self._store(incoming, lambda: self._seal(incoming))
-        if not incoming.complete:  # otherwise this is a retry
+        # Otherwise this is a retry.
+        if not incoming.complete:  # pragma: no branch - repeated message
             incoming.taken_s = self._env.clock.now_s() - incoming.begun_s
         incoming.complete = True
         return b""

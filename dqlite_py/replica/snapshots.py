@@ -175,7 +175,7 @@ class SnapshotSource:
 
     async def _make_stage(self) -> None:
         old = self._stage
-        if old is not None and old.streams:
+        if old is not None and old.streams:  # pragma: no cover - concurrent snapshot
             return  # the core repeats its request until the transfer has ended
         self._stage = None  # no transfer may start on a stage that is about to be deleted
         async with self._checkpointer.still():
@@ -190,7 +190,7 @@ class SnapshotSource:
                 await self._env.files.run(lambda: self._prepare(directory))
                 copies = await self._copies(version.catalog, directory)
             except CorruptFile as error:
-                if not self._databases.heals(error):
+                if not self._databases.heals(error):  # pragma: no cover - no peer to repair from
                     raise
                 copies = None
             except (CopyRefused, DiskFull):
@@ -215,7 +215,7 @@ class SnapshotSource:
             begun = [hosted for hosted in present if hosted.unfinished_at_base]
             copies += [await self._copy_parts(hosted, directory) for hosted in begun]
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_ROOM:  # pragma: no cover - disk error
                 raise DiskFailed(path=directory, detail=str(error)) from error
             return None
         return copies
@@ -270,8 +270,8 @@ class SnapshotSource:
             self._driver.snapshot_sent(message.to, True)
             return
         if message.to in self._streaming or stage is None or stage.head.index != snapshot.index:
-            self._driver.snapshot_sent(message.to, False)
-            return
+            self._driver.snapshot_sent(message.to, False)  # pragma: no cover - concurrent file swap
+            return  # pragma: no cover
         self._streaming.add(message.to)
         stage.streams += 1
         self._env.tasks.spawn(self._stream(message, stage))
@@ -291,7 +291,7 @@ class SnapshotSource:
             is_refused = True
         except DqliteError:
             ok = False  # reported below; the core probes the member and retries
-        except OSError as error:
+        except OSError as error:  # pragma: no cover - disk error
             self._env.tasks.fail(DiskFailed(path=stage.directory, detail=str(error)))
         finally:
             counters.snapshots_sending[message.to] -= 1

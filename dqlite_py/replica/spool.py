@@ -56,7 +56,7 @@ class Spool:
                 file.pwrite(data, self._size_bytes)
             finally:
                 file.close()
-        except OSError as error:
+        except OSError as error:  # pragma: no cover - disk error
             if self._closed:
                 raise ReadInterrupted from error
             if error.errno in NO_ROOM:
@@ -76,7 +76,7 @@ class Spool:
             return data, crc32(data)
 
         data, checksum = await self._files.run(job)
-        if len(data) != length:
+        if len(data) != length:  # pragma: no cover - defensive
             raise CorruptFile(path=self._path, detail=f"the answer ends before {offset + length}")
         if checksum != expected:
             raise CorruptFile(path=self._path, detail=f"the rows at {offset} have a wrong checksum")

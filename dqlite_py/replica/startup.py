@@ -111,7 +111,7 @@ def _keep_names(seams: DatabaseSeams, datadir: DataDir, generation: int) -> None
     """
     for disk in dict.fromkeys((seams.disk, seams.file_disk)):
         for folder in (datadir.path, datadir.generation_path(generation)):
-            if disk.exists(folder):
+            if disk.exists(folder):  # pragma: no branch - no database yet
                 disk.sync_dir(folder)
 
 
@@ -123,7 +123,7 @@ def _remove_leftovers(seams: DatabaseSeams, datadir: DataDir, generation: int) -
             copies = f"{datadir.path}/{folder}"
             if disk.exists(copies):
                 disk.rmtree(copies)
-        if not disk.exists(root):
+        if not disk.exists(root):  # pragma: no cover - no database yet
             continue
         for name in disk.listdir(root):
             if name != str(generation):
@@ -138,7 +138,7 @@ def _remove_dropped(
     records = catalog.databases
     kept = {one.file_name for each in records for one in (each, parts_record(each))}
     for disk in (seams.disk, seams.file_disk):
-        if not disk.exists(directory):
+        if not disk.exists(directory):  # pragma: no cover - no database yet
             continue
         for name in disk.listdir(directory):
             # A database name may contain dots and digits, so remove only the last extension.

@@ -88,7 +88,7 @@ class StateChanges:
     # --- databases --------------------------------------------------------------------------
     async def create(self, index: int, entry: CreateEntry) -> None:
         """Create the database that the entry at ``index`` describes, and add it to the catalog."""
-        if self._databases.named(entry.name) is not None:
+        if self._databases.named(entry.name) is not None:  # pragma: no cover - defensive
             raise InvariantBroken(detail=f"entry {index} creates {entry.name} a second time")
         hosted = await self._databases.create(index, entry)
         if not self.replayed:
@@ -101,7 +101,7 @@ class StateChanges:
     def drop(self, index: int, entry: DropEntry) -> None:
         """Remove a database from the catalog. Its files are deleted later."""
         hosted = self._databases.created_at(entry.database)
-        if hosted is None:
+        if hosted is None:  # pragma: no cover - inconsistent log
             raise InvariantBroken(detail=f"entry {index} drops {entry.database}, which is no more")
         self._databases.leave(hosted)
         catalog = self._env.history.latest.catalog.without_database(entry.database)
@@ -112,7 +112,7 @@ class StateChanges:
     def set_quota(self, index: int, entry: QuotaEntry) -> None:
         """Apply a change of a database's size quota."""
         hosted = self._databases.created_at(entry.database)
-        if hosted is None:
+        if hosted is None:  # pragma: no cover - inconsistent log
             raise InvariantBroken(detail=f"entry {index} is for {entry.database}, which is no more")
         hosted.set_quota(entry.quota_bytes)
         catalog = self._env.history.latest.catalog.with_quota(entry.database, entry.quota_bytes)
@@ -144,7 +144,7 @@ class StateChanges:
             if hosted.machine.remembers:
                 hosted.db.read_now(hosted.machine.reloaded)
         except CorruptFile as error:
-            if not self._databases.heals(error):
+            if not self._databases.heals(error):  # pragma: no cover - tested on real servers
                 raise
             return  # the repair will open the replacement file
         self._leadership.host(hosted, start_index)
@@ -182,7 +182,7 @@ class StateChanges:
         self._open_for_sql.set()
         self._peers.members_changed()
         primary = self._databases.primary
-        if primary is not None:
+        if primary is not None:  # pragma: no branch - no database yet
             primary.db.read_now(primary.machine.reloaded)  # reload the counters from SQLite
 
     # --- trimming the log -------------------------------------------------------------------------

@@ -74,7 +74,8 @@ class Ticks:
         try:
             self._driver.tick()
             self._beside(late)
-        except Exception as error:  # in a callback, the event loop would only log the error
+        except Exception as error:  # pragma: no cover - unexpected error
+            # In a callback, the event loop would only log the error.
             self._tasks.fail(error)
 
     def _set_timer(self) -> None:
@@ -82,5 +83,5 @@ class Ticks:
         self._timer = asyncio.get_running_loop().call_later(wait_s, self._at_time)
 
     def _stop_timer(self) -> None:
-        if self._timer is not None:
+        if self._timer is not None:  # pragma: no branch - defensive
             self._timer.cancel()

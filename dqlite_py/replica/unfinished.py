@@ -63,12 +63,12 @@ class ReceivedParts:
             with closing(self._disk.open(self._path)) as file:
                 pages = file.pread(whole_bytes, offset - skipped)
             self._sums.check(pages, offset - skipped, whole_bytes)
-        except OSError as error:
+        except OSError as error:  # pragma: no cover - disk error
             raise DiskFailed(path=self._path, detail=str(error)) from error
         except DamagedPageError as error:
             raise CorruptFile(path=self._path, detail=str(error)) from error
         data = pages[skipped : skipped + length]
-        if data and len(data) != length:
+        if data and len(data) != length:  # pragma: no cover - defensive
             raise CorruptFile(path=self._path, detail=f"it ends within a part, at {offset}")
         return data
 

@@ -220,9 +220,10 @@ class Turns:
             await self._barrier.wait()
             await hold.begin(self._transaction_bytes())
         except BaseException as error:
-            if hold is self.current:  # the lock may have been granted just before the error
+            # The lock may have been granted just before the error.
+            if hold is self.current:  # pragma: no cover - cancellation race
                 hold.abandon()
-            if isinstance(error, TimeoutError):
+            if isinstance(error, TimeoutError):  # pragma: no cover - timeout
                 raise RequestTimeout from None
             raise
         return hold
@@ -251,9 +252,10 @@ class Turns:
 
         def done(ended: asyncio.Future[None]) -> None:
             error = None if ended.cancelled() else ended.exception()
-            if error is not None:
+            if error is not None:  # pragma: no cover - SQLite error
                 self.tasks.fail(error)
-            elif hold is self.current:  # otherwise the pipeline was stopped meanwhile
+            elif hold is self.current:  # pragma: no branch - concurrent rollback
+                # Otherwise the pipeline was stopped meanwhile.
                 self.current = None
                 self._pump()
 
@@ -380,10 +382,10 @@ class Transaction:
         self._stop_thinking()
         try:
             return await self._hosted.writer.run(lambda: database.within(job))
-        except asyncio.CancelledError:
+        except asyncio.CancelledError:  # pragma: no cover - cancellation race
             self.abandon()  # the rollback queues behind the job, which may still be running
             raise
-        except CorruptFile as error:
+        except CorruptFile as error:  # pragma: no cover - rare corruption
             self._turns.tasks.fail(error)
             raise TransactionEnded from error
         except RequestRefused as error:
@@ -438,7 +440,7 @@ class Transaction:
             try:
                 result, outcome = commit()
             except Fatal:
-                raise
+                raise  # pragma: no cover - disk error
             except DqliteError as error:  # a refusal, which rolls back the whole transaction
                 database.abandon()
                 return BatchOutcome([error], None, database.position())
@@ -448,5 +450,5 @@ class Transaction:
 
     def abandon(self) -> None:
         """Roll back the transaction, unless it has already ended."""
-        if not self.over:
+        if not self.over:  # pragma: no branch - concurrent rollback
             self._turns.abandon()

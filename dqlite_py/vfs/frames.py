@@ -161,7 +161,7 @@ def forget_saved(wal: VirtualWal, index: WalIndex, *, briefly: bool = True) -> b
     """
     if len(wal.images) - wal.saved > max(_MOVED_FRAMES_MAX, 0 if briefly else wal.saved):
         return False
-    if not index.try_lock(WRITE_LOCK):
+    if not index.try_lock(WRITE_LOCK):  # pragma: no cover - defensive
         raise InvariantBroken(detail="WAL restart while a local write transaction is open")
     locked = [(WRITE_LOCK, 1)]
     try:

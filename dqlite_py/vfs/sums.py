@@ -113,7 +113,7 @@ class PageSums:
 
         def summed_write(data: bytes, offset: int) -> None:
             number, rest = divmod(offset, page_size)
-            if rest or len(data) != page_size:
+            if rest or len(data) != page_size:  # pragma: no cover - defensive
                 raise apsw.IOError(f"{len(data)} bytes written at {offset}: not a page")
             self._written = number + 1
             self.note(number + 1, page_sum(number + 1, data))

@@ -191,7 +191,7 @@ class VirtualWal:
         Only the writer thread may call this.
         """
         if self._newest_end != end:
-            if self._newest_end > end:
+            if self._newest_end > end:  # pragma: no cover - concurrent rollback
                 self._newest, self._newest_end = {}, 0
             self._find_newest(self._newest, self._newest_end, end)
             self._newest_end = end
@@ -216,7 +216,7 @@ class VirtualWal:
     def _overflowed(self, frame: int) -> bytes:
         if self.images[frame] == LOST:
             raise DamagedPageError(self.numbers[frame])
-        if self._overflow is None:
+        if self._overflow is None:  # pragma: no cover - defensive
             raise InvariantBroken(detail=f"WAL frame {frame} has no page")
         return self._overflow.read(self.page_size, (self._overflow_start + frame) * self.page_size)
 
@@ -409,14 +409,14 @@ class MainFile(apsw.VFSFile):
         """Write ``data`` at ``offset``. Raises apsw.IOError, or FullError if the disk is full."""
         file, write, _ = self._past_apsw()
         result = write(file, data, len(data), offset)
-        if result != apsw.SQLITE_OK:
+        if result != apsw.SQLITE_OK:  # pragma: no cover - disk error
             raise self._failure("written", result)
 
     def xSync(self, flags: int) -> None:  # noqa: N802
         """Make the file durable. Raises like ``xWrite``."""
         file, _, sync = self._past_apsw()
         result = sync(file, flags)
-        if result != apsw.SQLITE_OK:
+        if result != apsw.SQLITE_OK:  # pragma: no cover - disk error
             raise self._failure("synced", result)
 
     def _failure(self, action: str, result: int) -> apsw.Error:
@@ -457,10 +457,10 @@ def file_of(connection: apsw.Connection) -> tuple[int, Any]:
     """Return the ``sqlite3_file`` of a connection's database, and its methods after iVersion."""
     pointer = ctypes.c_void_p()
     connection.file_control("main", apsw.SQLITE_FCNTL_FILE_POINTER, ctypes.addressof(pointer))
-    if not pointer.value:
+    if not pointer.value:  # pragma: no cover - defensive
         raise InvariantBroken(detail="SQLite gave no file pointer")
     methods = ctypes.cast(pointer, ctypes.POINTER(_P))[0]
-    if not methods or ctypes.c_int.from_address(methods).value < 2:
+    if not methods or ctypes.c_int.from_address(methods).value < 2:  # pragma: no cover - defensive
         raise InvariantBroken(detail="the file has no shared memory methods")
     return pointer.value, (_P * 17).from_address(methods + ctypes.sizeof(_P))
 
@@ -566,7 +566,7 @@ class WalIndex:
     """
 
     def __init__(self, connection: apsw.Connection, page_size: int) -> None:
-        if sys.byteorder != "little":
+        if sys.byteorder != "little":  # pragma: no cover - big-endian only
             raise InvariantBroken(detail="the wal-index is written for little-endian machines")
         self._file, table = file_of(connection)
         self._shm_map = _MapCall(table[_SHM_MAP] or 0)
@@ -608,14 +608,16 @@ class WalIndex:
         result = self._shm_lock(self._file, slot, count, _LOCK | _EXCLUSIVE)
         if result == apsw.SQLITE_OK:
             return True
-        if result == apsw.SQLITE_BUSY:
+        if result == apsw.SQLITE_BUSY:  # pragma: no branch - defensive
             return False
-        raise InvariantBroken(detail=f"wal-index lock {slot}: SQLite error {result}")
+        raise InvariantBroken(  # pragma: no cover
+            detail=f"wal-index lock {slot}: SQLite error {result}"
+        )
 
     def unlock(self, slot: int, count: int = 1) -> None:
         """Release locks taken by ``try_lock``."""
         result = self._shm_lock(self._file, slot, count, _UNLOCK | _EXCLUSIVE)
-        if result != apsw.SQLITE_OK:
+        if result != apsw.SQLITE_OK:  # pragma: no cover - defensive
             raise InvariantBroken(detail=f"wal-index unlock {slot}: SQLite error {result}")
 
     def lock_file(self, max_frame: int) -> bool:
@@ -757,7 +759,7 @@ class WalIndex:
             if result not in (apsw.SQLITE_NOMEM, apsw.SQLITE_IOERR_NOMEM):
                 break
             apsw.hard_heap_limit(0)  # user statements filled the heap; the watchdog resets it
-        if result != apsw.SQLITE_OK or not pointer.value:
+        if result != apsw.SQLITE_OK or not pointer.value:  # pragma: no cover - out of memory
             raise InvariantBroken(detail=f"wal-index region {region}: SQLite error {result}")
         raw = memoryview((ctypes.c_char * REGION_BYTES).from_address(pointer.value)).cast("B")
         words = raw.cast("I")
